@@ -23,17 +23,13 @@ pub enum AutoBackupError {
          `kube-config auto-backup restore`"
     )]
     OtherCluster,
-    #[error(
-        "{0} is on this node's own storage, and would be lost with it: mount a share there, or name a USB disk"
-    )]
-    OwnStorage(String),
     #[error("{0:?} is not {1}")]
     InvalidValue(String, &'static str),
     #[error("the backup lacks {0}")]
     Incomplete(String),
     #[error("the cluster has no leader at the moment: try again")]
     NoLeader,
-    #[error("a change of the leader or of the settings has interrupted the work: try again")]
+    #[error("a restore, a new leader or a new target has interrupted the work: try again")]
     Interrupted,
     #[error("the connection to {node} has failed. The node may be off or need an upgrade")]
     Connection { node: String, source: io::Error },

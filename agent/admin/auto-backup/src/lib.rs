@@ -12,6 +12,7 @@ mod rules;
 mod service;
 
 pub use error::AutoBackupError;
+pub use repository::process::EvictionLimit;
 pub use repository::session::ResticHost;
 pub use rules::recovery_key::{
     DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES, SSH_KEY_VARIABLE,

@@ -50,7 +50,7 @@ pub struct BackupService {
     volumes: Arc<VolumeCopyService>,
     /// The leader holds it while any node uses the repository, so a restore never meets the pruning.
     repository_lock: Mutex<()>,
-    /// Ends the work that holds or waits for `repository_lock`.
+    /// Ends backups and checks. They can take days, and a restore or a new target must not wait for them.
     interruption: Notify,
 }
 
@@ -82,7 +82,12 @@ impl BackupService {
         self.ask_leader(LeaderRequest::Command(request), progress).await
     }
 
-    /// Lets a restored cluster reach its backups as this node has reached them.
+    /// Interrupts a running backup. The oldest backup comes first.
+    pub async fn list_for_restore(&self, progress: ProgressLines<'_>) -> Result<Vec<BackupSnapshot>> {
+        self.ask_leader(LeaderRequest::ListForRestore, progress).await
+    }
+
+    /// Lets a restored cluster reach its backups as this node has reached them. Does nothing the second time.
     pub async fn continue_after_restore(&self, key: RecoveryKey, state: &BackupSnapshot) -> Result<()> {
         self.ask_leader(LeaderRequest::ContinueAfterRestore { key, state_saved_at: state.time }, &drop).await
     }

@@ -67,7 +67,7 @@ impl VolumeDirectories {
     }
 
     /// Returns the directories in which this node has or had provisioned volumes.
-    pub(crate) fn list_parent_directories(&self) -> BTreeSet<PathBuf> {
+    pub fn list_parent_directories(&self) -> BTreeSet<PathBuf> {
         let records = list_directory(&self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR)).into_iter();
         let custom_parents =
             records.filter_map(|record| Some(read_path_from_file(&record).ok()??.parent()?.to_owned()));

@@ -17,7 +17,7 @@ use rustix::mount::MountFlags;
 use self::resting_parts::{RestingPart, find_resting_parts};
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{CopyChannel, CopyOrigin};
-use crate::receiver::{measure_available_bytes, receive_copy};
+use crate::receiver::receive_copy;
 use crate::restore::{RestoreCheck, restore_copy};
 use crate::sender::{VolumeWriters, send_copy_without};
 use crate::store::{CopyStore, create_private_directory};
@@ -37,6 +37,7 @@ impl DirectorySnapshot {
         source: &Path,
         scratch: &Path,
         changed_since: i64,
+        max_bytes: u64,
         writers: &dyn VolumeWriters,
     ) -> Result<Self> {
         let survey = || {
@@ -49,7 +50,7 @@ impl DirectorySnapshot {
             return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts });
         }
         create_private_directory(scratch).map_err(file_error("create", scratch))?;
-        if other_bytes > measure_available_bytes(scratch)? {
+        if other_bytes > max_bytes {
             return Err(CopyError::DiskFull(source.to_owned()));
         }
         let (store, tree) = (CopyStore::new(scratch.join("copy")), scratch.join("files"));

@@ -49,8 +49,13 @@ fn start_site(name: &str) -> (TestCluster, UsbDisk, String) {
     (cluster, disk, key)
 }
 
-/// Runs a command until the node's restic is caught with a lock in `subcommand`, and cuts the node's power then.
 fn cut_power_during(cluster: &TestCluster, disk: &UsbDisk, node: usize, command: &str, subcommand: &str) {
+    stop_restic_during(cluster, disk, node, command, subcommand);
+    cluster.run_node_actions(node, "--kill");
+}
+
+/// Runs a command until the node's restic is caught with a lock in `subcommand`, and leaves restic stopped.
+fn stop_restic_during(cluster: &TestCluster, disk: &UsbDisk, node: usize, command: &str, subcommand: &str) {
     let (has_lock, restic) =
         ("test -n \"$(ls bramble-backups/locks)\"", format!("-f '^restic .* {subcommand} '"));
     let script = format!(
@@ -58,7 +63,16 @@ fn cut_power_during(cluster: &TestCluster, disk: &UsbDisk, node: usize, command:
          if {has_lock}; then exit; fi; pkill -CONT {restic}; fi; done; exit 1"
     );
     cluster.wait_for_success(node, &disk.in_root(&script));
-    cluster.run_node_actions(node, "--kill");
+}
+
+/// Creates `/tmp/filler` on node2, which evicts pods below 100 MiB.
+fn fill_memory(cluster: &TestCluster, remaining_mib: u32) {
+    let fill_memory = format!(
+        "available=$(kubectl get --raw /api/v1/nodes/node2/proxy/stats/summary | python3 -c '{}'); \
+         fallocate -l $((available - {remaining_mib} * 1048576)) /tmp/filler",
+        r#"import json, sys; print(json.load(sys.stdin)["node"]["memory"]["availableBytes"])"#
+    );
+    cluster.run(2, &format!("kube-config kubeconfig; {fill_memory}"));
 }
 
 fn expect_problem(cluster: &TestCluster, command: &str, text: &str) {
@@ -97,7 +111,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
     let cluster = &cluster;
     let device = disk.0.clone();
     drop(disk);
-    cluster.wait_for_success(1, &format!("! losetup {device} | grep usb.img"));
+    cluster.wait_for_success(1, &format!("! losetup {device} | grep {}/", cluster.cluster_name()));
     expect_problem(cluster, RUN, "the target is absent");
     let disk = UsbDisk::connect(cluster);
 
@@ -107,12 +121,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
 
     // The node has little more memory than its threshold for evictions.
     let pod = cluster.api::<Pod>().with_labels("app=site").list().remove(0);
-    let fill_memory = format!(
-        "available=$(kubectl get --raw /api/v1/nodes/node2/proxy/stats/summary | python3 -c '{}'); \
-         fallocate -l $((available - 180 * 1048576)) /tmp/filler",
-        r#"import json, sys; print(json.load(sys.stdin)["node"]["memory"]["availableBytes"])"#
-    );
-    cluster.run(2, &format!("kube-config kubeconfig; {fill_memory}"));
+    fill_memory(cluster, 180);
     expect_problem(cluster, RUN, "too little free memory");
     assert_container_kept_running(cluster, 1, &pod);
     cluster.run(2, &format!("kubectl annotate pvc site bramble.io/backup=off && {RUN} && rm /tmp/filler"));
@@ -141,4 +150,42 @@ fn failures_are_problems_until_a_backup_succeeds() {
     expect_problem(cluster, CHECK, "the repository is damaged");
     cluster.run(1, "kube-config auto-backup disable");
     cluster.wait_for_success(1, "! kube-config info | grep -i backup");
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn old_files_are_read_in_place_and_again_if_they_change() {
+    let (cluster, disk, _) = &start_site("backup-resting");
+    cluster.run(2, &format!("cd {SITE_FILES} && mkdir old && head -c 9M /dev/urandom | tee old/video >table && ln -s video old/link"));
+    cluster.wait_for_success(2, &format!("test $(($(date +%s) - $(stat -c %Z {SITE_FILES}/old))) -gt 61"));
+    let assert_backup_is_current = || {
+        let restore = "rm -rf /var/restored; restic --no-cache restore latest --tag claim=default/site --target /var/restored";
+        cluster.run(
+            2,
+            &disk.in_root(&format!(
+                "{restore}; diff -r --no-dereference {SITE_FILES} /var/restored/default/site"
+            )),
+        );
+    };
+    cluster.run(2, &format!("cd {SITE_FILES} && echo second >index.html && {RUN}"));
+    assert_backup_is_current();
+
+    stop_restic_during(cluster, disk, 2, RUN, "backup");
+    assert_eq!(cluster.run(2, "find /var/ssd/.copies -size +1M"), "");
+    cluster.run(2, &format!("cd {SITE_FILES} && echo third | tee index.html 1<>table && pkill -CONT restic"));
+    // This waits for the end of the backup.
+    list_backups(cluster, "default/site");
+    assert_backup_is_current();
+
+    // restic has to go when other programs need its memory.
+    stop_restic_during(cluster, disk, 2, RUN, "backup");
+    fill_memory(cluster, 108);
+    cluster.wait_for_success(2, "! pgrep -x restic && rm /tmp/filler");
+    cluster.wait_for_success(1, "kube-config auto-backup | grep 'to make room for pods'");
+    wait_for_page(cluster, "third\n");
+
+    // A damaged snapshot is reported, and does not hide the other snapshots.
+    cluster.run(1, &disk.in_root("truncate -s -1 $(ls -tr bramble-backups/snapshots/* | head -n1)"));
+    cluster
+        .run(1, "kube-config auto-backup ls 2>&1 | grep -A99 'some backups are damaged' | grep default/site");
 }

@@ -10,11 +10,12 @@ use rustix::mount::UnmountFlags;
 use serde::Deserialize;
 use volume_copy::{CopyError, DirectorySnapshot};
 
-use super::process::{KNOWN_HOSTS_FILE, ResticSession, RunMode};
+use super::process::{KNOWN_HOSTS_FILE, ResticSession, RunMode, SKIPPED_SNAPSHOT_TEXT};
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::snapshots::{
-    COMPLETE_TAG, STATE_TAGS, UNVERIFIED_TAG, format_volume_tags, parse_snapshots,
+    COMPLETE_TAG, STATE_TAGS, SnapshotList, SnapshotOrigin, UNVERIFIED_TAG, format_volume_tags,
+    parse_snapshots,
 };
 
 const STATE_FILE: &str = "cluster.backup";
@@ -22,15 +23,15 @@ const STATE_FILE: &str = "cluster.backup";
 const CHECKED_PARTS: u32 = 12;
 /// A file is read in place if it has not changed for this many seconds. If such a file changes while restic runs, the
 /// next attempt copies more files. The last attempt copies all files.
-const REST_SECONDS: [i64; 4] = [600, 600, 2 * 24 * 3600, i64::MAX];
+const UNCHANGED_SECONDS: [i64; 4] = [60, 600, 2 * 24 * 3600, i64::MAX];
 /// For a disk that has no room for the files that have changed recently.
-const MIN_REST_SECONDS: i64 = 3;
+const MIN_UNCHANGED_SECONDS: i64 = 3;
 
 impl ResticSession {
     /// Creates the repository unless it exists. Returns whether it is new.
     pub(crate) fn ensure_repository(&self, cluster_id: &str) -> Result<bool> {
-        match self.list_snapshots(COMPLETE_TAG) {
-            Ok(snapshots) if snapshots.iter().all(|snapshot| snapshot.cluster_id == cluster_id) => Ok(false),
+        match self.list_snapshots() {
+            Ok(list) if list.snapshots.iter().all(|snapshot| snapshot.cluster_id == cluster_id) => Ok(false),
             Ok(_) => Err(AutoBackupError::OtherCluster),
             Err(error) if error.cause() == FailureCause::WrongPassword => {
                 Err(AutoBackupError::UnknownRepository)
@@ -47,8 +48,15 @@ impl ResticSession {
         fs::read(self.config.directory.join(KNOWN_HOSTS_FILE)).ok()
     }
 
-    pub(crate) fn list_snapshots(&self, tag: &str) -> Result<Vec<BackupSnapshot>> {
-        parse_snapshots(&self.run(RunMode::Quick, &["snapshots", "--no-lock", "--json", "--tag", tag])?)
+    pub(crate) fn list_snapshots(&self) -> Result<SnapshotList> {
+        let (output, messages) = self.run_with_messages(
+            RunMode::Quick,
+            &["snapshots", "--no-lock", "--json", "--tag", COMPLETE_TAG],
+        )?;
+        Ok(SnapshotList {
+            snapshots: parse_snapshots(&output)?,
+            is_incomplete: messages.contains(SKIPPED_SNAPSHOT_TEXT),
+        })
     }
 
     /// Returns the host name in each lock. It is empty for a lock that cannot be read.
@@ -68,48 +76,41 @@ impl ResticSession {
     }
 
     /// Saves a path in the working directory, and returns the ID of the snapshot.
-    fn save(&self, cluster_id: &str, tags: &str, path: &str) -> Result<String> {
+    fn save(&self, origin: &SnapshotOrigin, tags: &str, path: &str) -> Result<String> {
         #[derive(Deserialize)]
         struct Summary {
             snapshot_id: String,
         }
-        let arguments = [
-            "backup",
-            "--json",
-            "--no-scan",
-            "--read-concurrency=1",
-            "--host",
-            cluster_id,
-            "--tag",
-            tags,
-            "--",
-            path,
-        ];
-        let output = self.run(RunMode::Long, &arguments)?;
+        let time = origin.time.strftime("%F %T").to_string();
+        let labels = ["--host", &origin.cluster_id, "--time", &time, "--tag", tags];
+        let command = ["backup", "--json", "--no-scan", "--read-concurrency=1", path];
+        let output = self.run(RunMode::Long, &[&command[..], &labels].concat())?;
         let last_line = output.trim_ascii().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
         Ok(serde_json::from_slice::<Summary>(last_line)?.snapshot_id)
     }
 
-    pub(crate) fn save_state(&self, cluster_id: &str, state: bytes::Bytes) -> Result<()> {
+    pub(crate) fn save_state(&self, origin: &SnapshotOrigin, state: bytes::Bytes) -> Result<()> {
         fs::write(self.config.directory.join(STATE_FILE), state)
             .map_err(io_error("pass the state to restic"))?;
-        self.save(cluster_id, STATE_TAGS, STATE_FILE).map(drop)
+        self.save(origin, STATE_TAGS, STATE_FILE).map(drop)
     }
 
     pub(crate) fn read_state(&self, id: &str) -> Result<Vec<u8>> {
         self.run(RunMode::Long, &["dump", "--no-lock", id, STATE_FILE])
     }
 
-    pub(crate) fn save_volume(&self, cluster_id: &str, source: &BackedUpVolume) -> Result<()> {
+    pub(crate) fn save_volume(&self, origin: &SnapshotOrigin, source: &BackedUpVolume) -> Result<()> {
         let (started_at, volume) = (Timestamp::now().as_second(), &source.volume);
         let save = |changed_since| {
-            source.with_snapshot(changed_since, |snapshot| {
-                self.save_snapshot(cluster_id, &volume.claim, snapshot)
-            })
+            source.with_snapshot(
+                changed_since,
+                |path| self.measure_spare_disk(path),
+                |snapshot| self.save_snapshot(origin, &volume.claim, snapshot),
+            )
         };
-        for seconds in REST_SECONDS {
+        for seconds in UNCHANGED_SECONDS {
             let result = save(started_at.saturating_sub(seconds)).or_else(|error| match error.cause() {
-                FailureCause::NodeDiskFull => save(Timestamp::now().as_second() - MIN_REST_SECONDS),
+                FailureCause::NodeDiskFull => save(Timestamp::now().as_second() - MIN_UNCHANGED_SECONDS),
                 _ => Err(error),
             });
             if !matches!(result, Err(AutoBackupError::Volume(LocalVolumeError::Copy(CopyError::Changed(_)))))
@@ -125,11 +126,16 @@ impl ResticSession {
     }
 
     /// restic also writes a snapshot if it could not read all files, so only the caller marks the snapshot as complete.
-    fn save_snapshot(&self, cluster_id: &str, claim: &str, snapshot: &DirectorySnapshot) -> Result<String> {
+    fn save_snapshot(
+        &self,
+        origin: &SnapshotOrigin,
+        claim: &str,
+        snapshot: &DirectorySnapshot,
+    ) -> Result<String> {
         let target = self.config.directory.join(claim);
         fs::create_dir_all(&target).map_err(io_error("create a mount point"))?;
         let mounted = snapshot.mount(&target).map_err(|error| LocalVolumeError::Copy(error).into());
-        let result = mounted.and_then(|()| self.save(cluster_id, UNVERIFIED_TAG, claim));
+        let result = mounted.and_then(|()| self.save(origin, UNVERIFIED_TAG, claim));
         // If nothing was mounted, this fails.
         let _ = rustix::mount::unmount(&target, UnmountFlags::DETACH);
         // A file that vanishes makes restic fail, and is a reason for another attempt.

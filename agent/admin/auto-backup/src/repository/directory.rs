@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use local_volumes::VolumeDirectories;
 use nix::sched::CloneFlags;
 use rustix::mount::MountPropagationFlags;
 
-use crate::error::{AutoBackupError, Result, io_error};
+use crate::error::{Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::recovery_key::RepositoryPath;
 
@@ -42,7 +43,7 @@ impl RepositoryDirectory {
             // The user may have copied a repository to the card, to restore it from there.
             if !directory.path.join("config").exists() && directory.is_on_own_storage(&data_dir) {
                 let name = location.disk_uuid.unwrap_or_else(|| directory.path.display().to_string());
-                return Err(AutoBackupError::OwnStorage(name));
+                return Err(FailureCause::OwnStorage.with_detail(name).into());
             }
             Ok(directory)
         });
@@ -71,13 +72,17 @@ impl RepositoryDirectory {
     }
 
     fn is_on_own_storage(&self, data_dir: &Path) -> bool {
+        let volume_directories = VolumeDirectories::new(data_dir).list_parent_directories();
         let device =
             |path: &Path| path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|file| file.dev());
         let own_directories = ["/", "/var", "/etc", "/run", "/tmp", "/boot/firmware"].map(Path::new);
         // The disk covers /tmp in this thread.
         let own_directories =
             own_directories.into_iter().filter(|path| self.disk.is_none() || *path != Path::new("/tmp"));
-        own_directories.chain([data_dir]).any(|own| device(own) == device(&self.path))
+        own_directories
+            .chain([data_dir])
+            .chain(volume_directories.iter().map(PathBuf::as_path))
+            .any(|own| device(own) == device(&self.path))
     }
 }
 

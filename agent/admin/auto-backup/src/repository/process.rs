@@ -24,8 +24,9 @@ const CGROUP_NAME: &str = "backup";
 const MIN_MEMORY_BYTES: u64 = 80 << 20;
 /// On a node with more than 1 GB, restic may use a third of the memory.
 const MAX_MEMORY_BYTES: u64 = 320 << 20;
-/// restic is killed when the node is this close to evicting pods. Its limit leaves twice as much.
+/// restic is killed when the node is this close to evicting pods. restic's limit leaves twice this margin free.
 const MEMORY_MARGIN_BYTES: u64 = 16 << 20;
+const DISK_MARGIN_BYTES: u64 = 32 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first version with exit codes for each cause, and with REST on a Unix socket.
 const MIN_VERSION: [u32; 2] = [0, 17];
@@ -37,8 +38,8 @@ const MAX_DETAIL_CHARS: usize = 500;
 const SSH_KEY_FILE: &str = ".ssh-key";
 pub(super) const KNOWN_HOSTS_FILE: &str = ".known-hosts";
 
-/// Returns the available memory below which the kubelet evicts pods, for the memory that a node has.
-pub type MemoryThreshold = Arc<dyn Fn(u64) -> u64 + Send + Sync>;
+/// For the capacity of a resource, returns the available amount below which the kubelet evicts pods.
+pub type EvictionLimit = Arc<dyn Fn(u64) -> u64 + Send + Sync>;
 
 pub(super) struct SessionConfig {
     pub key: RecoveryKey,
@@ -46,7 +47,8 @@ pub(super) struct SessionConfig {
     pub directory: PathBuf,
     pub lock_owner: String,
     pub cgroup_root: String,
-    pub memory_threshold: MemoryThreshold,
+    pub memory_threshold: EvictionLimit,
+    pub disk_threshold: EvictionLimit,
     pub cancellation: CancellationToken,
 }
 
@@ -100,8 +102,36 @@ impl ResticSession {
         (memory.available.saturating_sub((self.config.memory_threshold)(memory.capacity)), memory.capacity)
     }
 
+    /// Returns how much can be written to the disk of `path` before pods are evicted.
+    pub(super) fn measure_spare_disk(&self, path: &Path) -> u64 {
+        let Ok(disk) = rustix::fs::statvfs(path) else { return 0 };
+        let reserved_bytes = (self.config.disk_threshold)(disk.f_blocks * disk.f_frsize) + DISK_MARGIN_BYTES;
+        let spare_bytes = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes);
+        spare_bytes.min(volume_copy::measure_available_bytes(path).unwrap_or(0))
+    }
+
     /// Returns the standard output.
     pub(super) fn run(&self, mode: RunMode<'_>, arguments: &[&str]) -> Result<Vec<u8>> {
+        match self.run_with_messages(mode, arguments)? {
+            (_, messages) if messages.contains(SKIPPED_SNAPSHOT_TEXT) => {
+                Err(self.describe_failure(None, &messages))
+            }
+            (output, _) => Ok(output),
+        }
+    }
+
+    fn describe_failure(&self, code: Option<i32>, messages: &str) -> AutoBackupError {
+        classify_failure(code, messages)
+            .with_detail(summarize_messages(&self.config.key.hide_credentials(messages)))
+            .into()
+    }
+
+    /// Also returns the standard error, and accepts that restic has skipped a snapshot.
+    pub(super) fn run_with_messages(
+        &self,
+        mode: RunMode<'_>,
+        arguments: &[&str],
+    ) -> Result<(Vec<u8>, String)> {
         let (spare_bytes, capacity) = self.measure_spare_memory();
         let limit =
             spare_bytes.saturating_sub(2 * MEMORY_MARGIN_BYTES).min(MAX_MEMORY_BYTES.max(capacity / 3));
@@ -124,15 +154,11 @@ impl ResticSession {
         let mut messages = String::new();
         let status = self.supervise(&mut child, mode, error_file, &mut messages);
         child.kill().and_then(|()| child.wait()).map_err(&run_error)?;
-        match status? {
-            Some(status) if status.success() => fs::read(&output_path).map_err(&run_error),
+        let has_failed = FAILURES_WITH_EXIT_CODE_0.iter().any(|text| messages.contains(text));
+        match status?.and_then(|status| status.code()) {
+            Some(0) if !has_failed => Ok((fs::read(&output_path).map_err(&run_error)?, messages)),
             _ if cgroup.has_oom_kills() => Err(lack_of_memory()),
-            status => {
-                let detail = summarize_messages(&self.config.key.hide_credentials(&messages));
-                Err(classify_failure(status.and_then(|status| status.code()), &messages)
-                    .with_detail(detail)
-                    .into())
-            }
+            code => Err(self.describe_failure(code, &messages)),
         }
     }
 
@@ -143,7 +169,8 @@ impl ResticSession {
             .current_dir(directory)
             .stdin(Stdio::null())
             .envs(key.restic_variables())
-            .env("TMPDIR", directory);
+            .env("TMPDIR", directory)
+            .env("TZ", "UTC");
         // Go's heap shares the limit with the program's code, and with the packs that wait in the tmpfs.
         command
             .env("GOMEMLIMIT", (memory_limit / 3 * 2).to_string())
@@ -195,8 +222,7 @@ impl ResticSession {
                     .with_detail("restic was stopped to make room for pods")
                     .into());
             }
-            if matches!(mode, RunMode::Download(path) if matches!(volume_copy::measure_available_bytes(path), Ok(0)))
-            {
+            if matches!(mode, RunMode::Download(path) if self.measure_spare_disk(path) == 0) {
                 return Err(FailureCause::NodeDiskFull.into());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -219,6 +245,9 @@ fn confine_process(command: &mut Command, process_lists: Vec<File>) {
     unsafe { command.pre_exec(confine) };
 }
 
+pub(super) const SKIPPED_SNAPSHOT_TEXT: &str = "Ignoring \"";
+const FAILURES_WITH_EXIT_CODE_0: [&str; 3] =
+    ["unable to modify the tags", "could not load snapshots", "unable to remove"];
 const RETRY_TEXT: &str = "returned error, retrying after";
 
 fn is_target_full(messages: &str) -> bool {
@@ -243,7 +272,7 @@ fn classify_failure(code: Option<i32>, messages: &str) -> FailureCause {
         _ if has_any(&["bucket does not exist"]) => FailureCause::RepositoryMissing,
         _ if is_target_full(messages) => FailureCause::TargetFull,
         _ if has_any(&["no space left on device"]) => FailureCause::NodeDiskFull,
-        _ if has_any(&["repository contains errors"]) => FailureCause::Damaged,
+        _ if has_any(&["repository contains errors", "invalid data returned"]) => FailureCause::Damaged,
         _ if has_any(&[
             RETRY_TEXT,
             "unable to open",

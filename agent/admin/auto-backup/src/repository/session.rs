@@ -13,11 +13,10 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::RepositoryDirectory;
-use super::process::{MemoryThreshold, ResticSession, SessionConfig};
+use super::process::{EvictionLimit, ResticSession, SessionConfig};
 use super::rest_server::serve_repository;
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::recovery_key::{REPOSITORY_VARIABLE, RecoveryKey, RepositoryPath};
-use crate::rules::snapshots::COMPLETE_TAG;
 
 /// Held until restic has ended. It is static, because the thread of a session can outlast the services of a node.
 static SESSION_LOCK: Mutex<()> = Mutex::const_new(());
@@ -35,7 +34,8 @@ pub struct ResticHost {
     pub run_dir: PathBuf,
     pub data_dir: PathBuf,
     pub cgroup_root: String,
-    pub memory_threshold: MemoryThreshold,
+    pub memory_threshold: EvictionLimit,
+    pub disk_threshold: EvictionLimit,
 }
 
 #[async_trait::async_trait]
@@ -54,8 +54,12 @@ pub(crate) async fn wait_until_restic_has_ended() {
 
 impl ResticHost {
     /// Lists the backups without a cluster. The oldest comes first.
-    pub async fn list_snapshots(&self, key: &RecoveryKey) -> Result<Vec<BackupSnapshot>> {
-        self.run_session(key, "bramble", self, |restic| restic.list_snapshots(COMPLETE_TAG)).await
+    pub async fn list_snapshots(
+        &self,
+        key: &RecoveryKey,
+        warn: impl Fn(String),
+    ) -> Result<Vec<BackupSnapshot>> {
+        Ok(self.run_session(key, "bramble", self, ResticSession::list_snapshots).await?.into_snapshots(warn))
     }
 
     /// Returns a backup of the state in the format of `kube-config backup`.
@@ -82,6 +86,7 @@ impl ResticHost {
             lock_owner: lock_owner.to_owned(),
             cgroup_root: self.cgroup_root.clone(),
             memory_threshold: self.memory_threshold.clone(),
+            disk_threshold: self.disk_threshold.clone(),
             cancellation,
         };
         fs::DirBuilder::new()

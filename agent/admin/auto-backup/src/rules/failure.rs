@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum FailureCause {
     TargetUnreachable,
     RepositoryMissing,
+    TargetNodeSilent,
+    OwnStorage,
     TargetFull,
     WrongPassword,
     Locked,
@@ -31,6 +33,11 @@ impl FailureCause {
         BackupFailure { cause: self, detail: detail.into() }
     }
 
+    /// Whether another attempt is useless until the user changes a claim.
+    pub(crate) fn is_permanent(self) -> bool {
+        matches!(self, Self::NodeWithoutVote | Self::UnsupportedVolume | Self::InvalidAnnotation)
+    }
+
     /// Returns a clause that says what is wrong, and sentences that say what to do.
     fn explain(self) -> (&'static str, &'static str) {
         match self {
@@ -41,6 +48,14 @@ impl FailureCause {
             Self::RepositoryMissing => (
                 "the target has no repository",
                 "Mount the share, or create a repository with `kube-config auto-backup enable TARGET`.",
+            ),
+            Self::TargetNodeSilent => (
+                "the node that has the target does not respond",
+                "Start that node. If it is lost, connect the disk to another node, and type `kube-config auto-backup enable TARGET` there.",
+            ),
+            Self::OwnStorage => (
+                "the target is on the node's own storage, and would be lost with it",
+                "Mount the share, or choose another disk.",
             ),
             Self::TargetFull => (
                 "the target is full",

@@ -42,8 +42,10 @@ pub(crate) struct BackupRecord {
     open_attempts: u32,
     /// When an attempt last ran to its end, or when backups were turned on.
     finished_at: Timestamp,
+    /// A restored cluster has another incarnation than the cluster that has written the record.
+    pub incarnation: u64,
     pub state_saved_at: Option<Timestamp>,
-    /// Why the last attempt could save nothing more.
+    /// Why the last attempt has ended before it reached all claims.
     pub failure: Option<BackupFailure>,
     /// By `NAMESPACE/NAME`.
     pub claim_failures: BTreeMap<String, BackupFailure>,
@@ -86,7 +88,8 @@ impl BackupRecord {
 
     pub(crate) fn finish_attempt(&mut self, failure: Option<BackupFailure>, now: Timestamp) {
         (self.failure, self.finished_at) = (failure, now);
-        if self.failure.is_none() && self.claim_failures.is_empty() {
+        if self.failure.is_none() && self.claim_failures.values().all(|failure| failure.cause.is_permanent())
+        {
             self.open_attempts = 0;
         } else {
             self.attempted_at = Some(now);
@@ -120,7 +123,10 @@ impl BackupRecord {
                 "`kube-config auto-backup check` repeats the check.",
             )));
         }
-        for (claim, failure) in &self.claim_failures {
+        let common_cause = self.failure.as_ref().map(|failure| failure.cause);
+        for (claim, failure) in
+            self.claim_failures.iter().filter(|(_, failure)| Some(failure.cause) != common_cause)
+        {
             let (namespace, name) = claim.split_once('/').unwrap_or_default();
             let mut fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, "BackupFailed");
             let annotate = fault.kubectl_command("annotate --overwrite", "pvc");

@@ -4,7 +4,7 @@ use agent_socket::BackupSnapshot;
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::error::{AutoBackupError, Result};
 
@@ -14,6 +14,30 @@ pub(crate) const COMPLETE_TAG: &str = "bramble";
 pub(crate) const UNVERIFIED_TAG: &str = "bramble-unverified";
 pub(crate) const STATE_TAGS: &str = "bramble,state";
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M";
+
+/// All snapshots of one backup have the same time, so that a restore finds the volumes that belong to a state.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct SnapshotOrigin {
+    pub cluster_id: String,
+    pub time: Timestamp,
+}
+
+pub(crate) struct SnapshotList {
+    pub snapshots: Vec<BackupSnapshot>,
+    pub is_incomplete: bool,
+}
+
+impl SnapshotList {
+    /// A damaged snapshot must not prevent the restore of the other snapshots.
+    pub(crate) fn into_snapshots(self, warn: impl Fn(String)) -> Vec<BackupSnapshot> {
+        if self.is_incomplete {
+            warn(
+                "warning: some backups are damaged and are left out. They may be the newest ones".to_owned(),
+            );
+        }
+        self.snapshots
+    }
+}
 
 pub(crate) fn format_volume_tags(claim: &str, volume: &str) -> String {
     format!("{COMPLETE_TAG},claim={claim},volume={volume}")
@@ -91,12 +115,6 @@ impl SnapshotSelector {
             Self::Id(id) => snapshot.id == *id,
         })
     }
-
-    /// Selects the volumes that belong to a snapshot of the state. They are saved after the state, and before the next state.
-    pub fn for_volumes_of(state: &BackupSnapshot, snapshots: &[BackupSnapshot]) -> Self {
-        let next_state = snapshots.iter().find(|other| other.volume.is_empty() && other.time > state.time);
-        Self::Until(next_state.map_or(i64::MAX, |next| next.time - 1))
-    }
 }
 
 #[cfg(test)]
@@ -133,8 +151,6 @@ mod tests {
         ] {
             assert_eq!(select(SnapshotSelector::parse(Some(text)).unwrap()), id, "{text}");
         }
-        assert_eq!(select(SnapshotSelector::for_volumes_of(&snapshots[0], &snapshots)), "b");
-        assert_eq!(select(SnapshotSelector::for_volumes_of(&snapshots[2], &snapshots)), "d");
         assert!(SnapshotSelector::parse(Some("05/02/2026")).is_err());
     }
 }

@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use super::connections::{LeaderRequest, NodeRequest};
 use super::{BackupService, ProgressLines};
 use crate::error::{AutoBackupError, Result};
+use crate::repository::process::ResticSession;
 use crate::rules::claims::{ClaimDecision, PlannedClaim};
 use crate::rules::failure::FailureCause;
 use crate::rules::record::BackupRecord;
 use crate::rules::recovery_key::{PASSWORD_VARIABLE, RecoveryKey, SSH_HOST_VARIABLE};
 use crate::rules::settings::{BackupSchedule, BackupSettings, BackupTarget};
-use crate::rules::snapshots::COMPLETE_TAG;
 
 const SECRET_NAME: &str = "bramble-backups";
 const SECRET_FIELD: &str = "settings.json";
@@ -35,40 +35,48 @@ impl BackupService {
         progress: ProgressLines<'_>,
     ) -> Result<Value> {
         use AutoBackupRequest::{Check, Disable, Enable, Key, List, Run, Status};
-        use LeaderRequest::{Command, ContinueAfterRestore, Download};
-        match request {
-            Command(Status | Disable) if !self.is_enabled() => return Ok(Value::Null),
-            Command(Status) => return Ok(json!(self.describe_status().await?)),
-            Command(Key) => return Ok(json!(self.read_settings()?.target.key.to_text())),
-            Command(Enable(AutoBackupChanges { key: None, .. })) => {}
-            // A backup to a slow or wrong target can take days.
-            Command(Enable(_) | Disable) | ContinueAfterRestore { .. } => self.interruption.notify_waiters(),
-            _ => {}
-        }
-        let work = async {
-            Ok(match request {
-                Command(Enable(changes)) => json!(self.change_settings(sender, &changes).await?.to_text()),
-                Command(Disable) => json!(self.disable().await?),
-                Command(Run) => json!(self.back_up(None, progress).await?),
-                Command(Check) => json!(self.check_and_prune().await?),
-                Command(List) => {
-                    let target = self.read_settings()?.target;
-                    json!(self.run_restic(&target, |restic| restic.list_snapshots(COMPLETE_TAG)).await?)
-                }
-                Command(Status | Key) => Value::Null,
-                ContinueAfterRestore { key, state_saved_at } => {
-                    let mut record = BackupRecord::after_restore(Timestamp::now());
-                    record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
-                    self.write_record(&record).await?;
-                    let target = BackupTarget { key, node: sender.to_owned() };
-                    json!(self.write_settings(&BackupSettings { target, ..self.read_settings()? }).await?)
-                }
-                Download { snapshot, volume, node } => {
-                    json!(self.download_on_node(snapshot, &volume, &node).await?)
-                }
-            })
+        use LeaderRequest::{Command, ContinueAfterRestore, Download, ListForRestore};
+        let _lock = match request {
+            Command(Status | Key | Run | Check) => None,
+            ContinueAfterRestore { .. } if self.read_record().incarnation == self.cluster.incarnation() => {
+                return Ok(Value::Null);
+            }
+            Command(List | Enable(AutoBackupChanges { key: None, .. })) => {
+                Some(self.lock_repository(progress).await)
+            }
+            _ => {
+                self.interruption.notify_waiters();
+                Some(self.lock_repository(progress).await)
+            }
         };
-        self.run_exclusively(progress, Box::pin(work)).await
+        Ok(match request {
+            Command(Status | Disable) if !self.is_enabled() => Value::Null,
+            Command(Status) => json!(self.describe_status().await?),
+            Command(Key) => json!(self.read_settings()?.target.key.to_text()),
+            Command(Enable(changes)) => json!(self.change_settings(sender, &changes).await?.to_text()),
+            Command(Disable) => json!(self.disable().await?),
+            Command(Run) => {
+                json!(self.run_interruptibly(progress, Box::pin(self.back_up(None, progress))).await?)
+            }
+            Command(Check) => {
+                json!(self.run_interruptibly(progress, Box::pin(self.check_and_prune())).await?)
+            }
+            Command(List) | ListForRestore => {
+                let list =
+                    self.run_restic(&self.read_settings()?.target, ResticSession::list_snapshots).await?;
+                json!(list.into_snapshots(progress))
+            }
+            ContinueAfterRestore { key, state_saved_at } => {
+                let target = BackupTarget { key, node: sender.to_owned() };
+                self.write_settings(&BackupSettings { target, ..self.read_settings()? }).await?;
+                let mut record = BackupRecord::after_restore(Timestamp::now());
+                record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
+                json!(self.write_record(&record).await?)
+            }
+            Download { snapshot, volume, node } => {
+                json!(self.download_on_node(snapshot, &volume, &node).await?)
+            }
+        })
     }
 
     /// The error of the parser is left out, because it can quote the password.

@@ -22,6 +22,7 @@ use crate::repository::session::{RepositoryNode, wait_until_restic_has_ended};
 use crate::rules::failure::{BackupFailure, FailureCause};
 use crate::rules::recovery_key::{RecoveryKey, RepositoryPath};
 use crate::rules::settings::BackupTarget;
+use crate::rules::snapshots::SnapshotOrigin;
 
 /// A list of 50,000 snapshots.
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
@@ -32,6 +33,7 @@ type NodeConnection = BufReader<Box<dyn PeerStream>>;
 pub(super) enum LeaderRequest {
     Command(AutoBackupRequest),
     ContinueAfterRestore { key: RecoveryKey, state_saved_at: i64 },
+    ListForRestore,
     Download { snapshot: BackupSnapshot, volume: String, node: String },
 }
 
@@ -39,6 +41,7 @@ pub(super) enum LeaderRequest {
 pub(super) enum NodeRequest {
     ForLeader(LeaderRequest),
     SaveVolume {
+        origin: SnapshotOrigin,
         target: BackupTarget,
         volume: String,
     },
@@ -87,7 +90,13 @@ impl RepositoryNode for NodeOfTarget<'_> {
         if node == service.cluster.own_name() {
             return service.host.connect(location).await;
         }
-        Ok(Box::new(service.exchange(node, FirstMessage::OpenRepository(location.clone()), &drop).await?.1))
+        match service.exchange(node, FirstMessage::OpenRepository(location.clone()), &drop).await {
+            Ok((_, connection)) => Ok(Box::new(connection)),
+            Err(error @ AutoBackupError::Connection { .. }) => {
+                Err(FailureCause::TargetNodeSilent.with_detail(error.to_string()).into())
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -152,10 +161,9 @@ impl BackupService {
                     () = self.cluster.wait_for_end_of_leadership() => return Err(AutoBackupError::Interrupted),
                     result = self.execute_as_leader(sender, request, progress) => result?,
                 },
-                NodeRequest::SaveVolume { target, volume } => {
-                    let (volume, cluster_id) =
-                        (self.volumes.open_for_backup(&volume).await?, self.cluster.cluster_id().to_owned());
-                    self.run_restic(&target, move |restic| restic.save_volume(&cluster_id, &volume)).await?;
+                NodeRequest::SaveVolume { origin, target, volume } => {
+                    let volume = self.volumes.open_for_backup(&volume).await?;
+                    self.run_restic(&target, move |restic| restic.save_volume(&origin, &volume)).await?;
                     Value::Null
                 }
                 NodeRequest::DownloadVolume { target, volume, snapshot } => {

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::{ListParams, Patch};
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
 use serde_json::json;
+use tokio::sync::MutexGuard;
 use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_revision, read_backup_time};
 
 use super::connections::NodeRequest;
@@ -20,9 +21,10 @@ use crate::rules::claims::{ClaimDecision, PlannedClaim, plan_claims};
 use crate::rules::failure::FailureCause;
 use crate::rules::record::{BackupPeriod, BackupRecord};
 use crate::rules::settings::{BackupSettings, BackupTarget};
+use crate::rules::snapshots::SnapshotOrigin;
 
 const RECORD_STORE_KEY: &str = "/bramble/backups";
-/// A timer for the due time would miss a correction of the clock. Each look only reads memory.
+/// A timer for the due time would miss a correction of the clock. The poll reads nothing from the card.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// After a power cut, a missed backup waits until the other nodes, the applications and the NAS have started.
 const START_DELAY: Duration = Duration::from_secs(600);
@@ -37,7 +39,7 @@ impl BackupService {
             let Some(period) = self.find_due_period() else { continue };
             let lateness = period.now.duration_since(period.due_at).unsigned_abs();
             if started_at.elapsed() >= lateness.min(START_DELAY)
-                && let Err(error) = self.run_exclusively(&drop, Box::pin(self.run_due_work())).await
+                && let Err(error) = self.run_interruptibly(&drop, Box::pin(self.run_due_work())).await
             {
                 tracing::warn!(error = sys::format_error_chain(&error), "cannot complete backup");
             }
@@ -71,16 +73,20 @@ impl BackupService {
         if needs_check { result.and(self.check_and_prune().await) } else { result }
     }
 
-    pub(super) async fn run_exclusively<T>(
+    pub(super) async fn lock_repository(&self, progress: ProgressLines<'_>) -> MutexGuard<'_, ()> {
+        if self.repository_lock.try_lock().is_err() {
+            progress("Waiting for the backup or the restore that is running".to_owned());
+        }
+        self.repository_lock.lock().await
+    }
+
+    pub(super) async fn run_interruptibly<T>(
         &self,
         progress: ProgressLines<'_>,
         work: BoxFuture<'_, Result<T>>,
     ) -> Result<T> {
-        if self.repository_lock.try_lock().is_err() {
-            progress("Waiting for the backup or the restore that is running".to_owned());
-        }
         let run = async {
-            let _lock = self.repository_lock.lock().await;
+            let _lock = self.lock_repository(progress).await;
             work.await
         };
         tokio::select! {
@@ -123,14 +129,15 @@ impl BackupService {
         progress("Saving the cluster's state".to_owned());
         self.remove_stale_locks(target).await?;
         let state = self.cluster.export_state().await.map_err(io_error("export the cluster's state"))?;
-        let (cluster_id, mut claims) = (self.cluster.cluster_id().to_owned(), self.plan_claims().await?);
-        self.run_restic(target, move |restic| restic.save_state(&cluster_id, state)).await?;
-        record.state_saved_at = Some(Timestamp::now());
+        let origin =
+            SnapshotOrigin { cluster_id: self.cluster.cluster_id().to_owned(), time: Timestamp::now() };
+        let (state_origin, mut claims) = (origin.clone(), self.plan_claims().await?);
+        self.run_restic(target, move |restic| restic.save_state(&state_origin, state)).await?;
+        record.state_saved_at = Some(origin.time);
         record.claim_failures.retain(|name, _| claims.iter().any(|claim| claim.name == *name));
         // A claim that fills the target or takes days must not keep the other claims from their backups.
-        claims.sort_by_key(|claim| {
-            std::cmp::Reverse(claim.saved_at.map(|time| time.as_second() / (24 * 3600)))
-        });
+        claims
+            .sort_by_key(|claim| (record.claim_failures.contains_key(&claim.name), claim.saved_at.is_none()));
         for PlannedClaim { name, saved_at, decision } in claims {
             let has_failed = record.claim_failures.remove(&name).is_some();
             let result = match decision {
@@ -142,36 +149,46 @@ impl BackupService {
                 _ if !has_failed && finished_period.is_some_and(|period| period.contains(saved_at)) => Ok(()),
                 ClaimDecision::Save { volume, node } => {
                     progress(format!("Saving {name} on {node}"));
-                    match self.save_volume(target, &volume, &node).await {
-                        Err(error) if error.cause() == FailureCause::TargetFull => return Err(error),
-                        // A restic that was killed has left a lock, which would fail the other claims.
-                        Err(error) => self.remove_stale_locks(target).await.map(|()| Err(error))?,
-                        Ok(()) => Ok(()),
-                    }
+                    self.save_volume(target, &origin, &volume, &node).await
                 }
             };
-            if let Err(failure) = result.map_err(|error| error.to_failure()) {
-                progress(format!("error: cannot save {name}: {failure}"));
-                record.claim_failures.insert(name, failure);
+            let Err(failure) = result.map_err(|error| error.to_failure()) else { continue };
+            progress(format!("error: cannot save {name}: {failure}"));
+            record.claim_failures.insert(name, failure.clone());
+            if failure.cause == FailureCause::TargetFull {
+                return Err(failure.into());
             }
+            // A restic that was killed has left a lock, which would fail the other claims.
+            self.remove_stale_locks(target).await?;
         }
         Ok(())
     }
 
-    async fn save_volume(&self, target: &BackupTarget, volume: &str, node: &str) -> Result<()> {
-        let started_at = Timestamp::now();
-        let request = NodeRequest::SaveVolume { target: target.clone(), volume: volume.to_owned() };
+    async fn save_volume(
+        &self,
+        target: &BackupTarget,
+        origin: &SnapshotOrigin,
+        volume: &str,
+        node: &str,
+    ) -> Result<()> {
+        let request = NodeRequest::SaveVolume {
+            origin: origin.clone(),
+            target: target.clone(),
+            volume: volume.to_owned(),
+        };
         self.ask_node::<()>(node, request, &drop).await?;
-        self.change_backup_time(volume, |_| Some(started_at)).await
+        self.change_backup_time(volume, |_| Some(origin.time)).await
     }
 
     pub(super) async fn check_and_prune(&self) -> Result<()> {
         let (BackupSettings { target, schedule }, mut record) = (self.read_settings()?, self.read_record());
-        self.remove_stale_locks(&target).await?;
         let passed_checks = record.passed_checks;
-        let result = self
-            .run_restic(&target, move |restic| restic.check_and_prune(passed_checks, schedule.retention))
-            .await;
+        let check = async {
+            self.remove_stale_locks(&target).await?;
+            self.run_restic(&target, move |restic| restic.check_and_prune(passed_checks, schedule.retention))
+                .await
+        };
+        let result = check.await;
         record.checked_at = Some(Timestamp::now());
         record.check_failure = result.as_ref().err().map(AutoBackupError::to_failure);
         record.passed_checks += u32::from(result.is_ok());
@@ -229,7 +246,9 @@ impl BackupService {
     }
 
     pub(super) async fn write_record(&self, record: &BackupRecord) -> Result<()> {
-        let write = self.cluster.write_store(RECORD_STORE_KEY, serde_json::to_vec(record)?.into());
+        let mut record = record.clone();
+        record.incarnation = self.cluster.incarnation();
+        let write = self.cluster.write_store(RECORD_STORE_KEY, serde_json::to_vec(&record)?.into());
         write.await.map_err(io_error("store the result of the backup"))
     }
 }

@@ -33,7 +33,7 @@ impl NodeAgent {
         let (key, selector) =
             (RecoveryKey::parse(&request.key)?, SnapshotSelector::parse(request.at.as_deref())?);
         let host = restic_host(&self.config)?;
-        let snapshots = host.list_snapshots(&key).await?;
+        let snapshots = host.list_snapshots(&key, |line| progress.report(line)).await?;
         let state = selector.select(&snapshots, |snapshot| snapshot.volume.is_empty());
         let state = state.with_context(|| describe_choices("the cluster's state", &snapshots, ""))?;
         let is_continued = self.running_node().is_some_and(|node| node.state.cluster_id == state.cluster_id);
@@ -46,10 +46,8 @@ impl NodeAgent {
             self.restore_state(archive, request.address, ReplacedNodes::All, false, progress).await?;
         }
         let node = self.running_node().context("the restored node has stopped")?;
-        if !is_continued || node.roster.get().len() == 1 {
-            node.backups.continue_after_restore(key, state).await?;
-        }
-        let (selector, mut failed_claims) = (SnapshotSelector::for_volumes_of(state, &snapshots), Vec::new());
+        node.backups.continue_after_restore(key, state).await?;
+        let (selector, mut failed_claims) = (SnapshotSelector::Until(state.time), Vec::new());
         let client = node.control_plane.administrator_access().create_client().await?;
         let command = VolumeCommand { client, progress };
         let survey = command.survey_with_node(&node.state.member.name).await?;
@@ -149,8 +147,7 @@ impl VolumeCommand<'_> {
         if let Some(node) = node {
             self.find_ready_node(node).await?;
         }
-        let snapshots: Vec<BackupSnapshot> =
-            backups.run_command(AutoBackupRequest::List, &|line| self.progress.report(line)).await?;
+        let snapshots = backups.list_for_restore(&|line| self.progress.report(line)).await?;
         let snapshot = selector.select(&snapshots, |snapshot| snapshot.claim == name);
         let snapshot = snapshot.with_context(|| describe_choices(&name, &snapshots, &name))?;
         self.bind_claim(claim, node.unwrap_or(own_name)).await?;

@@ -31,6 +31,7 @@ impl BackedUpVolume {
     pub fn with_snapshot<T, E: From<LocalVolumeError>>(
         &self,
         changed_since: i64,
+        measure_spare_bytes: impl FnOnce(&Path) -> u64,
         read: impl FnOnce(&DirectorySnapshot) -> Result<T, E>,
     ) -> Result<T, E> {
         let (volumes, volume) = (&self.service.volumes, &self.volume);
@@ -45,11 +46,18 @@ impl BackedUpVolume {
         volumes.with_keeper(volume, &path, |keeper| keeper.check_use(volume.placement.epoch))?;
         let pods =
             PodsOfVolume { freezer: &self.service.freezer, directories: &volumes.directories, path: &path };
-        let snapshot = DirectorySnapshot::take(&path, &scratch.path, changed_since, &pods);
+        // In the volume itself, statvfs would report the size limit.
+        let spare_bytes = measure_spare_bytes(path.parent().unwrap_or(&path));
+        let snapshot = DirectorySnapshot::take(&path, &scratch.path, changed_since, spare_bytes, &pods);
         drop(lock);
         // The claim can have been deleted while its files were read.
         volumes.directories.check_directory(&path)?;
-        read(&snapshot.map_err(LocalVolumeError::Copy)?)
+        let result = snapshot
+            .map_err(|error| LocalVolumeError::Copy(error).into())
+            .and_then(|snapshot| read(&snapshot));
+        // The next snapshot needs the space at once.
+        sys::remove_tree(&scratch.path).map_err(file_error(&scratch.path))?;
+        result
     }
 
     /// `download` fills an empty directory, and returns the volume's root in it. The files become the copy of a volume

@@ -54,9 +54,14 @@ fn each_change_of_a_resting_part_is_noticed() {
     let changed_since = wait_for_next_second();
     for (change, Fixture { source, writers, directory, .. }) in changes.iter().zip(&fixtures) {
         fs::write(source.join("database/log"), "new").unwrap();
-        let snapshot =
-            DirectorySnapshot::take(source, &directory.path().join("scratch"), changed_since, writers)
-                .unwrap();
+        let snapshot = DirectorySnapshot::take(
+            source,
+            &directory.path().join("scratch"),
+            changed_since,
+            1 << 20,
+            writers,
+        )
+        .unwrap();
         snapshot.verify().unwrap();
         assert!(
             std::process::Command::new("sh")
@@ -88,7 +93,8 @@ mod as_root {
             assert!(files == expected && inodes[0] == inodes[1]);
             snapshot.verify().unwrap();
         };
-        let take = || DirectorySnapshot::take(source, &scratch, changed_since, &fixture.writers).unwrap();
+        let take =
+            || DirectorySnapshot::take(source, &scratch, changed_since, 1 << 20, &fixture.writers).unwrap();
         assert_shows(&take(), describe_tree(source));
         assert!(!scratch.exists());
 

@@ -64,13 +64,13 @@ struct EnableArgs {
     /// The time of the backups, in this node's time zone (02:00).
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
-    /// Keep a backup of this many days (7).
+    /// Keep one backup for each of the last COUNT days (7).
     #[arg(long, value_name = "COUNT")]
     keep_daily: Option<u16>,
-    /// Keep a backup of this many weeks (4).
+    /// Keep one backup for each of the last COUNT weeks (4).
     #[arg(long, value_name = "COUNT")]
     keep_weekly: Option<u16>,
-    /// Keep a backup of this many months (6).
+    /// Keep one backup for each of the last COUNT months (6).
     #[arg(long, value_name = "COUNT")]
     keep_monthly: Option<u16>,
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use auto_backup::{DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, S3_VARIABLES, SSH_KEY_VARIABLE};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::open_backup;
 use crate::host::programs::run_program;
@@ -71,12 +72,23 @@ async fn ensure_ssh_key() -> Result<Vec<u8>> {
 fn read_credential(variable: &str, prompt: &str) -> Result<String> {
     let mut value = std::env::var(variable).unwrap_or_default();
     if value.is_empty() && io::stdin().is_terminal() {
-        eprint!("{prompt}: ");
-        io::stdin().read_line(&mut value).context("cannot read the answer")?;
+        eprint!("{prompt} (not shown): ");
+        value = read_line_without_echo().context("cannot read the answer")?;
     }
     ensure!(
         !value.trim().is_empty(),
         "set the environment variable {variable}, or type this command in a terminal"
     );
     Ok(value.trim().to_owned())
+}
+
+fn read_line_without_echo() -> io::Result<String> {
+    let (input, mut line) = (io::stdin(), String::new());
+    let original = tcgetattr(&input)?;
+    let mut hidden = original.clone();
+    hidden.local_modes = (hidden.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(&input, OptionalActions::Now, &hidden)?;
+    let result = input.read_line(&mut line);
+    tcsetattr(&input, OptionalActions::Now, &original)?;
+    result.map(|_| line)
 }
