@@ -57,9 +57,12 @@ fn read_record(kv: &dyn Kv) -> Result<UpdateWindowRecord, UpdateWindowError> {
     Ok(record.transpose()?.unwrap_or_default())
 }
 
-/// Returns the last automatic update if it has succeeded. A failure reaches the owner as a problem.
+/// Returns the last automatic update if it has succeeded within the last three days. A failure reaches the owner as a problem.
 pub fn read_installed_update(kv: &dyn Kv) -> Option<UpdateResult> {
-    read_record(kv).ok()?.state.last_result.filter(|result| result.outcome == UpdateOutcome::Installed)
+    read_record(kv).ok()?.state.last_result.filter(|result| {
+        result.outcome == UpdateOutcome::Installed
+            && Timestamp::now().duration_since(result.time).as_hours() < 72
+    })
 }
 
 fn describe_error(error: anyhow::Error) -> ObjectFault {
@@ -84,8 +87,7 @@ impl UpdateWindowTask {
         let kv = &self.access.cluster_keys.kv;
         let fault_kv = kv.clone();
         let _finder = self.faults.add_finder(move || match read_record(&fault_kv) {
-            Ok(record) if record.is_off() => Vec::new(),
-            Ok(record) => record.state.last_result.iter().filter_map(UpdateResult::to_fault).collect(),
+            Ok(record) => Vec::from_iter(record.find_fault(Timestamp::now())),
             Err(error) => vec![describe_error(error.into())],
         });
         let step_faults = self.faults.add_reporter(STEP_FAULT_DELAY);

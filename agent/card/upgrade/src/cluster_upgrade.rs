@@ -46,7 +46,6 @@ use crate::annotations::{
     UpgradeRequest, UpgradeStatus, cordon_patch, parse_annotation,
 };
 use crate::drain::{DrainError, drain_node};
-use crate::host::print_warning;
 use crate::source::is_web_address;
 use crate::window::record::{UpdateWindowError, UpdateWindowRecord};
 
@@ -309,13 +308,14 @@ pub(crate) async fn upgrade_node(
         patch_node(client, name, cordon_patch(true)).await.map_err(change_error("cordoning"))?;
     }
     let report_drain = |line| report(format!("{name}: {line}"));
-    if let Err(source) = drain_node(client, name, DRAIN_TIMEOUT, report_drain).await {
+    if let Err(error) = drain_for_reboot(client, name, report_drain).await {
         // The node keeps its old system, so pods may return.
-        if !cordoned_by_user && let Err(uncordon_error) = patch_node(client, name, cordon_patch(false)).await
-        {
-            print_warning(format_args!("{name} stays cordoned: {uncordon_error}"));
+        if !cordoned_by_user {
+            patch_node(client, name, cordon_patch(false))
+                .await
+                .map_err(change_error("uncordoning after a failed drain"))?;
         }
-        return Err(ClusterUpgradeError::Drain { node: name.to_owned(), source });
+        return Err(error);
     }
     report(format!("{name}: upgrading"));
     let request = UpgradeRequest { id: id.to_owned(), from, uncordon: !cordoned_by_user, allow_older };
@@ -323,6 +323,25 @@ pub(crate) async fn upgrade_node(
     patch_node(client, name, json!({"metadata": {"annotations": annotations}}))
         .await
         .map_err(change_error("requesting the upgrade"))
+}
+
+async fn drain_for_reboot(
+    client: &ApiClient,
+    name: &str,
+    report: impl Fn(String) + Send + Sync,
+) -> Result<(), ClusterUpgradeError> {
+    // The pods of the only node have nowhere to go, and the download may need them, for example as its DNS server.
+    if list_nodes(client).await?.len() > 1 {
+        let result = drain_node(client, name, DRAIN_TIMEOUT, report).await;
+        result.map_err(|source| ClusterUpgradeError::Drain { node: name.to_owned(), source })?;
+    }
+    // A drain takes minutes. If another voter has failed meanwhile, the reboot would cost the majority.
+    match list_nodes(client).await?.iter().find(|node| !is_node_ready(node)) {
+        Some(node) => {
+            Err(ClusterUpgradeError::Stopped(UpgradeStopReason::NodeNotReady { node: node.name_any() }))
+        }
+        None => Ok(()),
+    }
 }
 
 pub(crate) async fn patch_node(client: &ApiClient, node: &str, patch: Value) -> Result<(), ApiError> {

@@ -18,7 +18,7 @@ use crate::*;
 
 #[derive(Clone)]
 pub(crate) struct SimulatedCluster {
-    nodes: Arc<Mutex<BTreeMap<String, Value>>>,
+    pub(crate) nodes: Arc<Mutex<BTreeMap<String, Value>>>,
     /// The name of each node that got a request, and the location in it.
     requests: Arc<Mutex<Vec<(String, String)>>>,
     keys: TrustedKeys,

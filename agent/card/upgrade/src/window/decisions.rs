@@ -101,7 +101,10 @@ pub(super) fn find_risk(
     if let Some(node) = nodes.iter().find(|node| !is_node_ready(node)) {
         return Some(format!("The node {} is not Ready.", node.name_any()));
     }
-    let is_new = |problem: &ListedProblem| earlier_problems.is_some_and(|ids| !ids.contains(&problem.id));
+    let is_new = |problem: &ListedProblem| {
+        earlier_problems.is_some_and(|ids| !ids.contains(&problem.id))
+            && !problem.reason().starts_with("Update")
+    };
     if let Some(problem) = list.problems.iter().find(|problem| is_risky(problem) || is_new(problem)) {
         let object = problem.objects.first().map_or("the cluster", String::as_str);
         return Some(format!("There was a problem with {object}: {}", problem.explanation));

@@ -16,10 +16,11 @@ use super::decisions::{
     UpdateAction, UpdateEnd, UpdateObservation, decide_update_action, find_risk, find_rollback,
     is_failure_obsolete,
 };
-use super::record::{NodeUpdate, RunningUpdate, UpdateWindowError, UpdateWindowRecord};
-use super::result::{UpdateBackup, UpdateResult};
+use super::record::{NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord};
+use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
 use crate::annotations::{
-    UPGRADE_STATUS_ANNOTATION, UpgradeStatus, cordon_patch, is_node_upgrading, parse_annotation,
+    UPGRADE_STATUS_ANNOTATION, UpgradeStatus, cordon_patch, is_node_upgrading, is_rollback_reason,
+    parse_annotation,
 };
 use crate::cluster_upgrade::plan::{UpgradeStep, next_step};
 use crate::cluster_upgrade::targets::{NodeTarget, card_version, select_targets, version_in_id};
@@ -90,6 +91,16 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
         };
         let updates = match lookup.await {
             Ok(updates) => updates,
+            // The rollback would count as resolved.
+            Err(_)
+                if record
+                    .state
+                    .last_result
+                    .as_ref()
+                    .is_some_and(|last| last.outcome == UpdateOutcome::RolledBack) =>
+            {
+                return;
+            }
             Err(error) => {
                 return self.set_result(record, UpdateEnd::LookupFailed { error }, &BTreeMap::new(), nodes);
             }
@@ -103,7 +114,19 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
             return self.set_result(record, end, &updates, nodes);
         }
         let problems = self.host.list_problems().await;
-        if let Some(risk) = find_risk(nodes, &problems, None, self.host.is_clock_set().await) {
+        let stopped =
+            record.state.stopped.as_ref().filter(|stopped| {
+                updates.values().any(|update| stopped.versions.contains(&update.new_version))
+            });
+        let risk = find_risk(
+            nodes,
+            &problems,
+            stopped.map(|stopped| &stopped.earlier_problems),
+            self.host.is_clock_set().await,
+        );
+        let earlier_failure =
+            || Some(format!("This version did not work on {}.", stopped?.failed_node.as_ref()?));
+        if let Some(risk) = risk.or_else(earlier_failure) {
             return self.set_result(record, UpdateEnd::HeldBack(risk), &updates, nodes);
         }
         record.state.used_window = Some(window_start);
@@ -134,6 +157,7 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
             return Ok(());
         }
         let observation = self.observe(&update, nodes, record.settings.is_some()).await;
+        let is_waiting_for_node = matches!(observation.step, UpgradeStep::Wait(_));
         let end = match decide_update_action(&update, observation) {
             UpdateAction::Wait => return Ok(()),
             UpdateAction::End(end) => end,
@@ -154,6 +178,17 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
                 }
             }
         };
+        let failed_node = match &end {
+            UpdateEnd::NodeFailed { node, error } if is_waiting_for_node || is_rollback_reason(error) => {
+                Some(node.clone())
+            }
+            _ => None,
+        };
+        if update.current_node.is_some() {
+            let versions = update.nodes.values().map(|update| update.new_version.clone()).collect();
+            let stopped = StoppedUpdate { versions, earlier_problems: update.earlier_problems, failed_node };
+            record.state.stopped = Some(stopped).filter(|_| !matches!(end, UpdateEnd::Installed(_)));
+        }
         record.state.running = None;
         record.state.last_result = None;
         self.set_result(&mut record, end, &update.nodes, nodes);

@@ -13,7 +13,7 @@ mod tests;
 
 pub use director::{UpdateDirector, UpdateHost, find_node_updates};
 pub use record::{
-    NodeUpdate, RunningUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
+    NodeUpdate, RunningUpdate, StoppedUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
     UpdateWindowSettings, UpdateWindowState,
 };
 pub use result::{UpdateBackup, UpdateOutcome, UpdateResult};

@@ -4,14 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_client::{ApiClient, ApiError, ResourceApi};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube_core::ObjectMeta;
+use machine_monitor::ObjectFault;
 use serde::{Deserialize, Serialize};
 
-use super::result::{UpdateBackup, UpdateResult};
+use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
 use super::schedule::WeeklyWindow;
 
+/// One failed request to the update index must not wake the owner.
+const LOOKUP_FAULT_DELAY: SignedDuration = SignedDuration::from_mins(30);
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "bramble-update-window";
 const SETTINGS_FIELD: &str = "settings.json";
@@ -47,6 +50,17 @@ pub struct UpdateWindowState {
     pub used_window: Option<Timestamp>,
     pub running: Option<RunningUpdate>,
     pub last_result: Option<UpdateResult>,
+    pub stopped: Option<StoppedUpdate>,
+}
+
+/// An update that has reached only some nodes. A later window must not give a release that has done harm to the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoppedUpdate {
+    pub versions: BTreeSet<String>,
+    pub earlier_problems: BTreeSet<String>,
+    /// The node that has rolled back or has not returned. The owner may have deleted its Node since.
+    pub failed_node: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,13 +145,23 @@ impl UpdateWindowRecord {
         if let Some(index) = index.filter(|index| !crate::source::is_web_address(index)) {
             return Err(UpdateWindowError::LocalIndex(index));
         }
-        (self.settings, self.state.used_window) = (settings, None);
+        (self.settings, self.state.used_window, self.state.stopped) = (settings, None, None);
         self.dismiss_failure();
         Ok(())
     }
 
     pub(super) fn dismiss_failure(&mut self) {
         self.state.last_result.take_if(|result| result.to_fault().is_some());
+    }
+
+    /// Returns the problem of the last update.
+    pub fn find_fault(&self, now: Timestamp) -> Option<ObjectFault> {
+        let result = self.state.last_result.as_ref()?;
+        let is_hidden = match result.outcome {
+            UpdateOutcome::HeldBack => self.is_off(),
+            _ => result.old_versions.is_empty() && now.duration_since(result.time).abs() < LOOKUP_FAULT_DELAY,
+        };
+        result.to_fault().filter(|_| !is_hidden)
     }
 
     /// Whether the leader has nothing to do until the ConfigMap changes.

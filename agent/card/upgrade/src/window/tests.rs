@@ -9,7 +9,7 @@ use update_bundle::TrustedKeys;
 
 use super::decisions::find_risk;
 use super::*;
-use crate::cluster_upgrade::patch_node;
+use crate::cluster_upgrade::{patch_node, upgrade_node};
 use crate::testing::{SimulatedCluster, TestReleases};
 use crate::{ClusterUpdateSource, ROLLBACK_REASON, UpgradeProgress, cordon_patch};
 
@@ -195,6 +195,19 @@ async fn node_that_does_not_return_stops_this_update_and_the_next() {
     leader.assert_result(UpdateOutcome::Failed, "failed on n2").await;
     assert_eq!(leader.lead_in_week(1).await, "");
     leader.assert_result(UpdateOutcome::HeldBack, "Another upgrade of n2").await;
+    leader.cluster.nodes.lock().remove("n2");
+    assert_eq!(leader.lead_in_week(2).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "did not work on n2").await;
+}
+
+#[tokio::test]
+async fn drained_node_does_not_reboot_after_another_node_has_failed() {
+    let cluster = &SimulatedLeader::start().await.cluster;
+    let fail_other_node = |_| {
+        cluster.nodes.lock().get_mut("n3").unwrap()["status"]["conditions"][0]["status"] = "Unknown".into()
+    };
+    upgrade_node(&cluster.client(), "n2", "id", String::new(), false, &fail_other_node).await.unwrap_err();
+    assert!(cluster.take_requests().is_empty() && cluster.node("n2")["spec"]["unschedulable"].is_null());
 }
 
 #[tokio::test]
@@ -215,6 +228,10 @@ async fn update_begins_when_its_obstacles_end_within_the_window() {
     std::fs::remove_file(leader.releases.path("update-index.json")).unwrap();
     assert_eq!(leader.lead(3).await, "");
     leader.assert_result(UpdateOutcome::Failed, "could not look for").await;
+    let (record, now) = (leader.record().await, leader.now());
+    assert!(
+        record.find_fault(now).is_none() && record.find_fault(now + SignedDuration::from_hours(1)).is_some()
+    );
     leader.releases.publish("rpi-3", "0.2.1");
     leader.is_clock_set = false;
     assert_eq!(leader.lead(3).await, "");
@@ -233,6 +250,9 @@ async fn application_that_fails_after_the_first_node_stops_the_update() {
     leader.problems = list_of(&["Deployment/d/web/PodsFail"]);
     assert_eq!(leader.lead(125).await, "");
     leader.assert_result(UpdateOutcome::HeldBack, "PodsFail").await;
+    assert_eq!(leader.lead_in_week(1).await, "");
+    leader.problems = list_of(&["reported/Cluster/UpdateHeldBack"]);
+    assert_eq!(leader.lead_in_week(2).await, "n3 n1");
 }
 
 #[tokio::test]

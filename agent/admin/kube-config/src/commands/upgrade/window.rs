@@ -26,15 +26,17 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, json: bool) -> R
     let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
     let mut record = UpdateWindowRecord::read(&client).await?;
     if let Some(window) = window {
-        let index = args.index.clone().or(AgentSettings::load(Path::new("/"))?.update_index);
+        let stored_index = record.settings.as_ref().and_then(|settings| settings.index.clone());
+        let index = args.index.clone().or(stored_index).or(AgentSettings::load(Path::new("/"))?.update_index);
+        let location = index.clone().map_or_else(|| args.index_location(Path::new("/")), Ok);
         record.change_settings(Some(UpdateWindowSettings { window, index }))?;
-        check_releases(args, &client).await.context("the window was not changed")?;
+        check_releases(args, location, &client).await.context("the window was not changed")?;
         record.write(&client).await?;
         println!(
             "Each update begins with a backup. Without nightly backups, only the cluster's state is copied, and volumes are not \
              backed up."
         );
-    } else if when.is_some() && record.settings.is_some() {
+    } else if when.is_some() && (record.settings.is_some() || record.state.last_result.is_some()) {
         record.change_settings(None)?;
         record.write(&client).await?;
     }
@@ -46,7 +48,7 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, json: bool) -> R
 }
 
 /// Does the lookup of the leader now, so that a wrong address or a missing key does not surprise the owner a week later.
-async fn check_releases(args: &UpgradeArgs, client: &ApiClient) -> Result<()> {
+async fn check_releases(args: &UpgradeArgs, index: Result<String>, client: &ApiClient) -> Result<()> {
     let nodes = upgrade::list_nodes(client).await?;
     let other_nodes = nodes.iter().filter(|node| upgrade::card_version(node).is_none());
     let other_nodes: Vec<&str> = other_nodes.filter_map(|node| node.metadata.name.as_deref()).collect();
@@ -56,8 +58,7 @@ async fn check_releases(args: &UpgradeArgs, client: &ApiClient) -> Result<()> {
     );
     let keys =
         TrustedKeys::load_directory(&args.keys).context("this node needs the public key of the updates")?;
-    find_node_updates(&nodes, args.index_location(Path::new("/"))?, &keys, &|line| println!("{line}"))
-        .await?;
+    find_node_updates(&nodes, index?, &keys, &|line| println!("{line}")).await?;
     if !other_nodes.is_empty() {
         println!("These nodes have no Bramble card, and are not updated: {}", other_nodes.join(", "));
     }
@@ -67,6 +68,9 @@ async fn check_releases(args: &UpgradeArgs, client: &ApiClient) -> Result<()> {
 fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
     let window = record.settings.as_ref().map(|settings| &settings.window);
     println!("window: {}", window.map_or_else(|| "off".to_owned(), ToString::to_string));
+    if let Some(index) = record.settings.as_ref().and_then(|settings| settings.index.as_ref()) {
+        println!("index: {index}");
+    }
     if let Some(update) = &record.state.running {
         match &update.current_node {
             Some(node) => println!("running: the update has reached {node}"),
