@@ -71,6 +71,7 @@ impl AutoBackupError {
     pub(crate) fn to_failure(&self) -> BackupFailure {
         match self {
             Self::Failed(failure) => failure.clone(),
+            Self::Connection { .. } => self.cause().with_detail(self.to_string()),
             error => error.cause().with_detail(sys::format_error_chain(error)),
         }
     }

@@ -15,7 +15,8 @@ pub use error::AutoBackupError;
 pub use repository::process::EvictionLimit;
 pub use repository::session::ResticHost;
 pub use rules::recovery_key::{
-    DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES, SSH_KEY_VARIABLE,
+    DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES,
+    SSH_KEY_VARIABLE,
 };
 pub use rules::snapshots::{SnapshotSelector, format_local_time};
 pub use service::{BackupCluster, BackupService, SETTINGS_STORE_KEY};

@@ -10,8 +10,8 @@ use state_file::protected_file::ProtectedFileError;
 #[derive(Debug, thiserror::Error)]
 pub enum LocalVolumeError {
     #[error(
-        "the volume's directory {0} is missing: mount its disk, restore it from a backup, or continue from a copy with \
-         `kube-config volume recover`. To start with an empty volume, type `mkdir -p -m 777 {0}` on the node"
+        "the volume's directory {0} is missing: mount its disk, restore a backup with `kube-config volume restore`, or \
+         continue from a copy with `kube-config volume recover`. To start with an empty volume, type `mkdir -p -m 777 {0}` on the node"
     )]
     DirectoryMissing(PathBuf),
     #[error(

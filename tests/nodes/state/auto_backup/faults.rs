@@ -67,12 +67,10 @@ fn stop_restic_during(cluster: &TestCluster, disk: &UsbDisk, node: usize, comman
 
 /// Creates `/tmp/filler` on node2, which evicts pods below 100 MiB.
 fn fill_memory(cluster: &TestCluster, remaining_mib: u32) {
-    let fill_memory = format!(
-        "available=$(kubectl get --raw /api/v1/nodes/node2/proxy/stats/summary | python3 -c '{}'); \
-         fallocate -l $((available - {remaining_mib} * 1048576)) /tmp/filler",
-        r#"import json, sys; print(json.load(sys.stdin)["node"]["memory"]["availableBytes"])"#
-    );
-    cluster.run(2, &format!("kube-config kubeconfig; {fill_memory}"));
+    let summary = cluster.get_from_api(1, "/api/v1/nodes/node2/proxy/stats/summary").expect("statistics");
+    let summary: serde_json::Value = serde_json::from_str(&summary).expect("JSON");
+    let available = &summary["node"]["memory"]["availableBytes"];
+    cluster.run(2, &format!("fallocate -l $(({available} - {remaining_mib} * 1048576)) /tmp/filler"));
 }
 
 fn expect_problem(cluster: &TestCluster, command: &str, text: &str) {
@@ -124,7 +122,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
     fill_memory(cluster, 180);
     expect_problem(cluster, RUN, "too little free memory");
     assert_container_kept_running(cluster, 1, &pod);
-    cluster.run(2, &format!("kubectl annotate pvc site bramble.io/backup=off && {RUN} && rm /tmp/filler"));
+    cluster.run(2, &format!("kube-config kubeconfig && kubectl annotate pvc site bramble.io/backup=off && {RUN} && rm /tmp/filler"));
     assert_eq!(list_backups(cluster, "default/site").len(), 1);
 
     // The schedule makes the next backup.
@@ -179,9 +177,19 @@ fn old_files_are_read_in_place_and_again_if_they_change() {
 
     // restic has to go when other programs need its memory.
     stop_restic_during(cluster, disk, 2, RUN, "backup");
-    fill_memory(cluster, 108);
+    let pod = cluster.api::<Pod>().with_labels("app=site").list().remove(0);
+    fill_memory(cluster, 95);
     cluster.wait_for_success(2, "! pgrep -x restic && rm /tmp/filler");
     cluster.wait_for_success(1, "kube-config auto-backup | grep 'to make room for pods'");
+    assert_container_kept_running(cluster, 1, &pod);
+
+    // The newest backup of a claim that was created again is empty.
+    cluster.run(1, "kubectl delete deployment,service,ingress,pvc site");
+    deploy_site(cluster);
+    cluster.run(1, RUN);
+    let choices = cluster.expect_failure(1, "kube-config volume restore site");
+    let choice = choices.lines().rfind(|line| line.ends_with("of the deleted claim")).expect(&choices);
+    cluster.run(1, &format!("kube-config volume restore site {choice}"));
     wait_for_page(cluster, "third\n");
 
     // A damaged snapshot is reported, and does not hide the other snapshots.

@@ -19,7 +19,6 @@ use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::recovery_key::{RecoveryKey, SSH_HOST_VARIABLE, SSH_KEY_VARIABLE};
 
-const CGROUP_NAME: &str = "backup";
 /// restic needs this much to derive the key from the password.
 const MIN_MEMORY_BYTES: u64 = 80 << 20;
 /// On a node with more than 1 GB, restic may use a third of the memory.
@@ -98,7 +97,7 @@ impl ResticSession {
 
     /// Returns how much memory can be used before pods are evicted, and the node's memory.
     fn measure_spare_memory(&self) -> (u64, u64) {
-        let memory = NodeResources::read(&self.config.cgroup_root, CGROUP_NAME).memory;
+        let memory = NodeResources::read(&self.config.cgroup_root, "").memory;
         (memory.available.saturating_sub((self.config.memory_threshold)(memory.capacity)), memory.capacity)
     }
 
@@ -141,8 +140,7 @@ impl ResticSession {
             return Err(lack_of_memory());
         }
         let run_error = io_error("run restic");
-        let cgroup =
-            BackgroundCgroup::create(&self.config.cgroup_root, CGROUP_NAME, limit).map_err(&run_error)?;
+        let cgroup = BackgroundCgroup::create(&self.config.cgroup_root, limit).map_err(&run_error)?;
         let [output_path, error_path] = [".stdout", ".stderr"].map(|name| self.config.directory.join(name));
         let start = || {
             let mut command = self.build_command(limit);
@@ -151,6 +149,8 @@ impl ResticSession {
             Ok((File::open(&error_path)?, command.spawn()?))
         };
         let (error_file, mut child) = start().map_err(&run_error)?;
+        // restic has inherited the low priority. Busy pods must not delay the thread that makes room for them.
+        let _priority = sys::NormalPriority::acquire();
         let mut messages = String::new();
         let status = self.supervise(&mut child, mode, error_file, &mut messages);
         child.kill().and_then(|()| child.wait()).map_err(&run_error)?;

@@ -79,13 +79,13 @@ impl FailureCause {
                 "the node has too little free memory",
                 "Stop a pod on the node, or move a pod to another node.",
             ),
-            Self::NodeSilent => ("a node does not respond", "Start the node."),
+            Self::NodeSilent => ("a node did not respond", "Start the node if it is off."),
             Self::NodeDiskFull => {
                 ("the node's disk has no room for the files", "Free some space on the node.")
             }
             Self::NodeWithoutVote => (
                 "the node joined with --no-vote, so it does not get the key of the backups",
-                "Use another node. `kube-config volume move` takes a volume there.",
+                "Use another node for commands and for volumes.",
             ),
             Self::TooManyChanges => (
                 "the files change too fast to be saved at one instant",

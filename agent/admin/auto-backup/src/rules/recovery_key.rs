@@ -12,6 +12,8 @@ pub const REPOSITORY_VARIABLE: &str = "RESTIC_REPOSITORY";
 pub(crate) const PASSWORD_VARIABLE: &str = "RESTIC_PASSWORD";
 /// With this variable, the repository is a path within the file system that has this UUID.
 pub const DISK_VARIABLE: &str = "BRAMBLE_DISK_UUID";
+pub const DIRECTORY_ON_DISK: &str = "bramble-backups";
+const HEADER: &str = "# The recovery key of a Bramble cluster: kube-config auto-backup restore FILE";
 /// The first two are required.
 pub const S3_VARIABLES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_DEFAULT_REGION"];
 /// A private key in base64.
@@ -55,6 +57,8 @@ impl RecoveryKey {
             let invalid = || RecoveryKeyError::InvalidLine(index + 1);
             // Word processors and mail programs replace quotes and spaces.
             let line = line.replace(['\u{2018}', '\u{2019}'], "'").replace('\u{a0}', " ");
+            // The field of a password manager joins the lines, so the comment would hide the variables.
+            let line = line.replace(HEADER, "");
             for word in shlex::split(line.trim()).ok_or_else(invalid)?.iter().filter(|word| *word != "export")
             {
                 let is_known =
@@ -68,6 +72,9 @@ impl RecoveryKey {
             Some(("s3", _)) => S3_VARIABLES[..2].iter().try_for_each(|name| key.require(name).map(drop))?,
             Some(("sftp", _)) => drop(key.decode(SSH_KEY_VARIABLE)?),
             Some(("rest", _)) => {}
+            None if key.repository() == DIRECTORY_ON_DISK => {
+                return Err(RecoveryKeyError::MissingVariable(DISK_VARIABLE));
+            }
             _ => return Err(RecoveryKeyError::UnknownTarget),
         }
         Ok(key)
@@ -80,8 +87,7 @@ impl RecoveryKey {
     }
 
     pub fn to_text(&self) -> String {
-        let mut text =
-            "# The recovery key of a Bramble cluster: kube-config auto-backup restore FILE\n".to_owned();
+        let mut text = format!("{HEADER}\n");
         for (name, value) in self.0.iter().rev() {
             // Only a NUL byte cannot be quoted, and no variable can contain one.
             let _ = writeln!(text, "export {name}={}", shlex::try_quote(value).unwrap_or_default());
@@ -153,7 +159,9 @@ mod tests {
         let script = format!("{text}printenv {REPOSITORY_VARIABLE}");
         let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(output.stdout, b"rest:https://me:p$a#s s@nas/\n");
-        for (old, new) in [("\n", " \r\n\r\n  "), ("export ", ""), ("'", "\u{2019}"), (" ", "\u{a0}")] {
+        for (old, new) in
+            [("\n", " \r\n\r\n  "), ("\n", " "), ("export ", ""), ("'", "\u{2019}"), (" ", "\u{a0}")]
+        {
             assert!(RecoveryKey::parse(&text.replace(old, new)).unwrap() == key, "{new:?}");
         }
         assert_eq!(key.describe_target(), "rest:https://nas/");

@@ -153,6 +153,7 @@ impl BackupService {
                 }
             };
             let Err(failure) = result.map_err(|error| error.to_failure()) else { continue };
+            tracing::warn!(claim = name, error = %failure, "cannot back up claim");
             progress(format!("error: cannot save {name}: {failure}"));
             record.claim_failures.insert(name, failure.clone());
             if failure.cause == FailureCause::TargetFull {

@@ -159,7 +159,8 @@ fn describe_recovery(claims: &[StrandedClaim]) -> String {
     }
     if !names_without_copy.is_empty() {
         let names = join_first(&names_without_copy);
-        sentences.push(format!("There is no copy of {names}, so only the node or a backup has that data."));
+        sentences
+            .push(format!("There is no copy of {names}, so only the node or a backup file has that data."));
     }
     if commands.len().max(names_without_copy.len()) > MAX_NAMED_CLAIMS {
         sentences.push("`kube-config volume ls` lists the other claims.".to_owned());

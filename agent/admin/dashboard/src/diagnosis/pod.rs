@@ -295,6 +295,10 @@ fn memory_limit(pod: &Pod, container: &str) -> Option<String> {
 /// Explains a warning about a pod that has not started or is not ready. Its status does not contain the reason.
 pub(crate) fn diagnose_event(reason: &str, message: &str) -> Option<Diagnosis> {
     let (explanation, next_step) = match reason {
+        "FailedMount" if message.contains("the volume's directory") => (
+            "The node lacks the data of a local volume of the pod.",
+            "`kube-config volume ls` names the command that brings the data back.",
+        ),
         "FailedMount" | "FailedAttachVolume" => (
             "A volume of the pod cannot be mounted.",
             "Check that the ConfigMap, Secret, claim or NFS server exists: `kubectl describe pod`.",

@@ -78,12 +78,28 @@ impl NodeAgent {
     }
 }
 
+/// Whether a former claim of the same name was backed up within the week before `newest`.
+fn has_recent_predecessor(newest: &BackupSnapshot, snapshots: &[BackupSnapshot]) -> bool {
+    snapshots.iter().any(|other| {
+        other.claim == newest.claim
+            && other.volume != newest.volume
+            && newest.time - other.time < 7 * 24 * 3600
+    })
+}
+
 /// `claim` is empty for the cluster's state.
-fn describe_choices(subject: &str, snapshots: &[BackupSnapshot], claim: &str) -> String {
+fn list_choices(snapshots: &[BackupSnapshot], claim: &str) -> String {
     let choices = snapshots.iter().filter(|snapshot| snapshot.claim == claim);
-    let choices: String = choices
-        .map(|choice| format!("\n  --at {}    # {}", choice.id, format_local_time(choice.time)))
-        .collect();
+    let newest_volume = choices.clone().next_back().map(|newest| &newest.volume);
+    let describe = |choice: &BackupSnapshot| {
+        let note = if Some(&choice.volume) == newest_volume { "" } else { ", of the deleted claim" };
+        format!("\n  --at {}    # {}{note}", choice.id, format_local_time(choice.time))
+    };
+    choices.map(describe).collect()
+}
+
+fn describe_choices(subject: &str, snapshots: &[BackupSnapshot], claim: &str) -> String {
+    let choices = list_choices(snapshots, claim);
     match choices.is_empty() {
         true => format!("there is no backup of {subject}"),
         false => format!("there is no such backup of {subject}. You can choose one of these:{choices}"),
@@ -121,10 +137,8 @@ impl VolumeCommand<'_> {
         }
         match (survey.data_of(volume).find(|data| data.is_usable()), snapshot) {
             (None, Some(snapshot)) => return self.restore_snapshot(backups, claim, snapshot, node).await,
-            (Some(data), _) => self.progress.report(format!(
-                "{claim} has data on {}, which is kept. `kube-config volume restore {claim}` replaces that data",
-                data.node
-            )),
+(Some(_), _) if survey.find_directory(volume).is_some() => self.progress.report(format!("{claim} keeps the data that it has on {node}")),
+(Some(data), _) => bail!("{} has data that may be newer: see `kube-config volume recover {claim}`", data.node),
             (None, None) if is_owned_by_pod(&self.client, claim).await => {}
             (None, None) => self.progress.report(format!(
                 "warning: {claim} has no backup, so its pods wait. To start them with an empty volume, type `mkdir -p -m 777 {}`",
@@ -150,13 +164,24 @@ impl VolumeCommand<'_> {
         let snapshots = backups.list_for_restore(&|line| self.progress.report(line)).await?;
         let snapshot = selector.select(&snapshots, |snapshot| snapshot.claim == name);
         let snapshot = snapshot.with_context(|| describe_choices(&name, &snapshots, &name))?;
+        ensure!(
+            at.is_some() || !has_recent_predecessor(snapshot, &snapshots),
+            "{claim} was deleted and created again, so its newest backup may lack the earlier data. Choose a backup:{}",
+            list_choices(&snapshots, &name)
+        );
         self.bind_claim(claim, node.unwrap_or(own_name)).await?;
         let (owner, survey) = self.survey_for_recovery(claim).await?;
         let present_node = owner.volume.placement.node.as_str();
+        let has_directory = survey.find_directory(&owner.volume).is_some();
+        // A move also takes along the other volumes of the pods.
+        ensure!(
+            !has_directory || node.is_none_or(|node| node == present_node),
+            "{present_node} still has {claim}: leave out --node, or use `kube-config volume move` first"
+        );
         let default_node =
             if self.find_ready_node(present_node).await.is_ok() { present_node } else { own_name };
         self.restore_snapshot(backups, claim, snapshot, node.unwrap_or(default_node)).await?;
-        if survey.find_directory(&owner.volume).is_some() {
+        if has_directory {
             self.progress.report(
                 "The replaced data stays until you delete it. `kube-config volume ls` shows where it is",
             );

@@ -10,7 +10,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
 use resources::rules::storage::storage_bytes;
-use volume_rules::{LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSurvey};
+use volume_rules::{
+    LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSurvey, read_backup_time,
+};
 
 /// A node may have to measure its volumes before it responds.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -204,6 +206,10 @@ fn describe_problem(
         return Some(format!("{} has data that may be newer: {recover}", other.node));
     }
     // The node may still run with the newest data, which a recovery from a copy would leave behind.
+    let (has_data, has_backup) =
+        (survey.data_of(volume).any(NodeData::is_usable), read_backup_time(&owner.object).is_some());
+    let recover =
+        if !has_data && has_backup { format!("type `kube-config volume restore {claim}`") } else { recover };
     if !nodes.iter().any(|object| object.metadata.name.as_ref() == Some(node)) {
         return Some(format!(
             "the Node {node} was deleted: if the node still runs, run `systemctl restart bramble` on it. Otherwise {recover}"
@@ -212,6 +218,10 @@ fn describe_problem(
     let Some(directory) = survey.find_directory(volume) else {
         return Some(match survey.silent_nodes.contains(node) {
             true => format!("{node} does not respond: start it, or {recover}"),
+            false if !has_data && !has_backup && survey.silent_nodes.is_empty() => format!(
+                "the directory is missing on {node}: mount its disk, try `kube-config volume restore {claim}`, or start empty with `mkdir -p -m 777 {}` there",
+                volume.path.display()
+            ),
             false => format!("the directory is missing or outdated on {node}: {recover}"),
         });
     };

@@ -6,7 +6,10 @@ use std::io;
 use super::{CgroupHierarchy, LIMITING_CONTROLLERS, join_cgroup_path};
 use crate::api::LinuxContainerResources;
 
-/// Its processes are killed when it is dropped. All methods block.
+pub(super) const BACKGROUND_CGROUP: &str = "background";
+
+/// Its memory counts as available to pods, so its owner has to drop it when memory gets scarce. That kills its processes.
+/// All methods block.
 pub struct BackgroundCgroup {
     hierarchy: CgroupHierarchy,
     path: String,
@@ -14,9 +17,11 @@ pub struct BackgroundCgroup {
 
 impl BackgroundCgroup {
     /// Replaces the cgroup that an earlier agent has left.
-    pub fn create(cgroup_root: &str, name: &str, memory_bytes: u64) -> io::Result<Self> {
-        let cgroup =
-            Self { hierarchy: CgroupHierarchy::detect()?, path: join_cgroup_path(cgroup_root, name) };
+    pub fn create(cgroup_root: &str, memory_bytes: u64) -> io::Result<Self> {
+        let cgroup = Self {
+            hierarchy: CgroupHierarchy::detect()?,
+            path: join_cgroup_path(cgroup_root, BACKGROUND_CGROUP),
+        };
         cgroup.remove()?;
         let resources = LinuxContainerResources {
             memory_limit: Some(memory_bytes.cast_signed()),

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use sys::MachineMemory;
 
+use crate::cgroup::background::BACKGROUND_CGROUP;
 use crate::cgroup::{self, CgroupHierarchy, join_cgroup_path};
 
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
@@ -52,7 +53,7 @@ pub struct NodeResources {
     /// Processes and threads.
     pub pids: ResourceAmount,
     /// How much memory and how many processes the pods can use in addition. This is less than what the node has
-    /// available if their cgroup is nearly at its limit.
+    /// available if their cgroup is nearly at its limit. It includes the memory of a [`crate::BackgroundCgroup`].
     pub available_to_pods: AvailableToPods,
     pub huge_pages: Vec<HugePages>,
 }
@@ -61,12 +62,16 @@ impl NodeResources {
     /// Reads the current state. `cgroup_root` is that of the runtime's configuration, and `pods_cgroup` the cgroup
     /// below it that contains all pods.
     pub fn read(cgroup_root: &str, pods_cgroup: &str) -> NodeResources {
+        let hierarchy = CgroupHierarchy::detect().ok();
+        // This comes first, because the cgroup's owner kills its processes just when memory is scarce.
+        let background = hierarchy
+            .as_ref()
+            .and_then(|h| h.memory_limit(&join_cgroup_path(cgroup_root, BACKGROUND_CGROUP)));
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let mut memory = machine_memory(MachineMemory::read(Path::new("/proc")).unwrap_or_default());
         let [pid_max, threads_max] = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"]
             .map(|path| read(path).trim().parse().unwrap_or(32768));
         let mut pids = machine_pids(pid_max, threads_max, &read("/proc/loadavg"));
-        let hierarchy = CgroupHierarchy::detect().ok();
         let apply_limits = |path: &str, memory: ResourceAmount, pids: ResourceAmount| {
             let (memory_limit, pids_limit) =
                 hierarchy.as_ref().map_or((None, None), |h| (h.memory_limit(path), h.pids_limit(path)));
@@ -78,8 +83,12 @@ impl NodeResources {
         for path in cgroup_and_ancestors(cgroup_root) {
             (memory, pids) = apply_limits(path, memory, pids);
         }
-        let (pods_memory, pods_pids) =
-            apply_limits(&join_cgroup_path(cgroup_root, pods_cgroup), memory, pids);
+        let available = memory.available + background.map_or(0, ResourceAmount::used);
+        let (pods_memory, pods_pids) = apply_limits(
+            &join_cgroup_path(cgroup_root, pods_cgroup),
+            ResourceAmount { available, ..memory },
+            pids,
+        );
         let available_to_pods =
             AvailableToPods { memory_bytes: pods_memory.available, pids: pods_pids.available };
         let huge_pages = read_huge_pages(Path::new(HUGE_PAGES_DIR));

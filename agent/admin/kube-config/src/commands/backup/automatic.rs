@@ -65,7 +65,7 @@ struct EnableArgs {
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
     /// Keep one backup for each of the last COUNT days (7).
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep_daily: Option<u16>,
     /// Keep one backup for each of the last COUNT weeks (4).
     #[arg(long, value_name = "COUNT")]

@@ -6,7 +6,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use auto_backup::{DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, S3_VARIABLES, SSH_KEY_VARIABLE};
+use auto_backup::{
+    DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, S3_VARIABLES, SSH_KEY_VARIABLE,
+};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::open_backup;
@@ -14,7 +16,6 @@ use crate::host::programs::run_program;
 
 /// The key is only for backups, because it becomes a part of the recovery key.
 pub(super) const SSH_KEY_PATH: &str = "/root/.ssh/bramble-backups";
-const DIRECTORY_ON_DISK: &str = "bramble-backups";
 const MAX_KEY_BYTES: u64 = 64 << 10;
 
 pub(super) fn read_recovery_key(path: &Path) -> Result<String> {
