@@ -5,3 +5,4 @@ mod helm_charts;
 mod manifests;
 pub mod notifications;
 mod status_page;
+mod tutorial;
