@@ -131,15 +131,13 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Build and test times",
 }
-# The rows of the summary in README.md. Each shows the medians of a row of `hack/bench board`, with a unit.
+# The rows of the summary in README.md. Each shows Bramble's median in a row of `hack/bench board`, with a unit.
 SUMMARY_ROWS = {
-    "memory of an idle node with the control plane": ("idle memory, MiB", " MiB"),
-    "cold start with 1,000 stored pods": ("cold start with 1,000 pods, s", " s"),
-    "pod objects created, eight clients": ("create pods, eight connections, 1/s", "/s"),
-    "`helm install` with 2 MB of CRDs": ("helm install, s", " s"),
-    "three nodes: pod start, image present": ("three nodes: pod start, s", " s"),
-    "three nodes: pod start with a pull of 19 MB": ("three nodes: pod start with a pull, s", " s"),
-    "three nodes: next write after the leader was killed": ("three nodes: leader killed -> write acknowledged, s", " s"),
+    "memory that Bramble uses on an idle node with the control plane": ("idle memory, MiB", " MiB"),
+    "time until three nodes accept changes again after their leader dies": (
+        "three nodes: leader killed -> write acknowledged, s",
+        " s",
+    ),
 }
 
 
@@ -166,8 +164,8 @@ def summarize_cell(cell: str, unit: str) -> str:
 def update_summary(text: str, table: str) -> str:
     """Replaces the values in the summary table of a page by those in the table of a `Comparison`."""
     for label, (row, unit) in SUMMARY_ROWS.items():
-        cells = first_match(rf"^\| {re.escape(row)} \| (.*)", table).split(" | ")[:2]
-        summary = " | ".join(summarize_cell(cell, unit) for cell in cells)
+        cell = first_match(rf"^\| {re.escape(row)} \| (.*)", table).split(" | ")[0]
+        summary = summarize_cell(cell, unit)
         text = re.sub(rf"^\| {re.escape(label)} \|.*", f"| {label} | {summary} |", text, flags=re.M)
     return text
 
