@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api_client::pod::has_final_phase;
 use api_client::{ApiError, ResourceApi, resource_version_number};
-use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, Patch, Preconditions};
 use sys::Backoff;
@@ -21,6 +21,9 @@ const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first status of a pod waits for the pod's address, which saves one synchronous write on each voter.
 /// The address itself is never delayed, because network policies need it.
 const FIRST_STATUS_DELAY: Duration = Duration::from_millis(500);
+/// How long the status of a pod in a crash loop waits for the result of a restart. Each status costs every voter's card
+/// about 5 KB, and a restart has two statuses before its result.
+const RESTART_STATUS_DELAY: Duration = Duration::from_secs(2);
 /// Pause between two repairs of a status that another client keeps overwriting. Each repair doubles it.
 const INITIAL_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(300);
@@ -186,6 +189,16 @@ pub async fn run_status_writer(
     let mut writer = PodStatusWriter::new(api, &pod);
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
+        if let Some(written) = &writer.requested_status {
+            let is_urgent = |desired: &DesiredPodStatus| {
+                desired.delete_pod
+                    || !desired
+                        .status
+                        .as_ref()
+                        .is_some_and(|status| is_only_restart_progress(written, status))
+            };
+            let _ = tokio::time::timeout(RESTART_STATUS_DELAY, desired_status.wait_for(is_urgent)).await;
+        }
         let current = desired_status.borrow_and_update().clone();
         let result = with_timeout(write_status_and_delete(&mut writer, current)).await;
         if result.is_ok() {
@@ -208,6 +221,24 @@ pub async fn run_status_writer(
             () = sys::sleep_until_deadline(wake_time) => {}
         }
     }
+}
+
+/// Whether the only change is that containers have left `CrashLoopBackOff`, and are neither ready nor waiting again.
+fn is_only_restart_progress(old: &PodStatus, new: &PodStatus) -> bool {
+    fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
+        container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
+    }
+    let mut without_restarts = new.clone();
+    let containers = without_restarts.container_statuses.iter_mut().flatten();
+    for (container, old_container) in containers.zip(old.container_statuses.iter().flatten()) {
+        if waiting_reason(old_container) == Some("CrashLoopBackOff")
+            && waiting_reason(container).is_none()
+            && !container.ready
+        {
+            container.clone_from(old_container);
+        }
+    }
+    new != old && without_restarts == *old
 }
 
 async fn write_status_and_delete(

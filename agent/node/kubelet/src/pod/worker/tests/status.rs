@@ -126,3 +126,28 @@ async fn first_status_of_a_pod_has_its_address() {
     let pod = harness.api.wait_until(POD_PATH, "started", |pod| pod["status"]["startTime"].is_string()).await;
     assert!(pod["status"]["podIP"].is_string(), "{pod}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn restart_in_a_crash_loop_writes_one_status_whether_or_not_the_container_gets_ready() {
+    let late_probe = json!({"exec": {"command": ["true"]}, "initialDelaySeconds": 3600});
+    for (probe, is_ready) in [(Value::Null, true), (late_probe, false)] {
+        let (harness, mut spec) = (KubeletHarness::new(), single_container_spec("serve"));
+        spec["containers"][0]["readinessProbe"] = probe;
+        harness.create_pod(spec);
+        let container = |pod: &Value| pod["status"]["containerStatuses"][0].clone();
+        let wait_for_state = async |state: &str, restarts: u32| {
+            let has_state = |pod: &Value| {
+                container(pod)["restartCount"] == restarts && container(pod)["state"][state].is_object()
+            };
+            container(&harness.api.wait_until(POD_PATH, state, has_state).await)
+        };
+        for restarts in 0..3 {
+            wait_for_state("running", restarts).await;
+            harness.runtime.exit_container(&harness.runtime.running_container_id("c").unwrap(), 1);
+        }
+        wait_for_state("waiting", 2).await;
+        let write_count = harness.api.lock_state().status_write_count;
+        assert_eq!(wait_for_state("running", 3).await["ready"], is_ready);
+        assert_eq!(harness.api.lock_state().status_write_count, write_count + 1);
+    }
+}
