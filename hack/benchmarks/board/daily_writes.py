@@ -4,6 +4,8 @@ import argparse
 import sys
 import time
 from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any
 
 from benchmarks.board import workloads
@@ -24,7 +26,7 @@ MAX_BACKOFF = 300
 CRASH_SECONDS = 1
 # All changes have reached the card after this time.
 WRITEBACK_SECONDS = 45
-# A deleted pod's files are removed and written back after this time.
+# The files and events of new pods are written after this time.
 SETTLE_SECONDS = 2 * WRITEBACK_SECONDS
 REQUEST_INTERVAL = 10
 # `FLUSH_INTERVAL` of the shims' log buffers.
@@ -60,9 +62,12 @@ def create_application(api: NodeApi, name: str) -> None:
     api.request("POST", DEPLOYMENTS, workloads.deployment(name, spec))
 
 
-def create_workloads(api: NodeApi) -> None:
+def create_crash_loop(api: NodeApi) -> None:
     crash = workloads.shell_pod_spec(f"echo cannot connect to the database; sleep {CRASH_SECONDS}; exit 1")
     api.request("POST", DEPLOYMENTS, workloads.deployment("crash", crash | {"nodeName": f"node{CRASH_LOOP_NODE}"}))
+
+
+def create_applications(api: NodeApi) -> None:
     api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
     for name in APPLICATION_NODES:
         create_application(api, name)
@@ -70,16 +75,14 @@ def create_workloads(api: NodeApi) -> None:
         api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
 
 
-def list_crash_pods(api: NodeApi) -> Any:
-    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"]
-
-
 def read_crash_status(api: NodeApi) -> Any:
-    return list_crash_pods(api)[0]["status"]["containerStatuses"][0]
+    """Empty until the kubelet has reported the container."""
+    pods = api.request("GET", f"{PODS}?labelSelector=app=crash")["items"]
+    return next((status for pod in pods for status in pod["status"].get("containerStatuses", [])), dict[str, Any]())
 
 
 def has_max_backoff(api: NodeApi) -> bool:
-    return "back-off 5m" in read_crash_status(api)["state"].get("waiting", {}).get("message", "")
+    return "back-off 5m" in read_crash_status(api).get("state", {}).get("waiting", {}).get("message", "")
 
 
 def collect_writes(traces: dict[int, CardTrace], seconds: float) -> dict[int, Counter[str]]:
@@ -125,10 +128,13 @@ def measure_steady_state(traces: dict[int, CardTrace], seconds: int) -> dict[int
     return results
 
 
-def request_services_repeatedly(*names: str) -> None:
-    """Runs until the cluster is removed."""
+@contextmanager
+def repeated_requests(*names: str) -> Generator[None]:
     urls = " ".join(f"http://{name}.default.svc.cluster.local" for name in names)
-    lab.start_on_node(1, "sh", "-c", f"while :; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
+    marker = lab.run_on_node(1, "mktemp").strip()
+    lab.start_on_node(1, "sh", "-c", f"while [ -e {marker} ]; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
+    yield
+    lab.run_on_node(1, "rm", marker)
 
 
 def sync_cards_for(traces: dict[int, CardTrace], seconds: float) -> None:
@@ -140,11 +146,8 @@ def sync_cards_for(traces: dict[int, CardTrace], seconds: float) -> None:
             trace.sync_if_due()
 
 
-def measure_logging(api: NodeApi, traces: dict[int, CardTrace]) -> dict[int, float]:
+def measure_logging(traces: dict[int, CardTrace]) -> dict[int, float]:
     """The bytes per day of each node while the applications log requests, and nothing crashes."""
-    api.request("DELETE", f"{DEPLOYMENTS}/crash")
-    retry_until_true("the end of the crash loop", lambda: not list_crash_pods(api), TRACE_INTERVAL, MAX_BACKOFF)
-    request_services_repeatedly(*APPLICATION_NODES)
     sync_cards_for(traces, SETTLE_SECONDS)
     for trace in traces.values():
         trace.skip_new_writes()
@@ -171,31 +174,41 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from ten further minutes, in which no process reads the logs. The cards are synced every 30 s, which
+    The last row is from ten earlier minutes, in which no process reads the logs. The cards are synced every 30 s, which
     stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
 
-    The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal.** Each
-    restart creates a container's files, syncs its exit code, and stores statuses and events on every master. ext4's journal and
-    metadata multiply the size of these writes. The last row also has writes that logs do not cause, as node 2 shows.
+    The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal**, which is
+    104 KB for each restart. A trace of the blocks shows where the writes of a restart come from:
+
+    * The container's log, exit code and other files have 24 KiB.
+    * Creating these files and deleting those of an earlier run changes about 17 blocks of metadata. ext4 writes each block to its
+      journal and then to its place, which takes about 150 KiB. Files on tmpfs would avoid this, but a power cut would then lose
+      the exit code and the log of the crash.
+    * Every voter stores two events, and two statuses each of the pod, its ReplicaSet and its Deployment: 26 KiB.
+    * Appends change the modification time of the Raft log, which costs every voter up to 16 KiB three or four times. The mount
+      option `lazytime` would avoid this, but after a power cut, copies and backups could then miss a changed file of a volume.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
     the operating system, the zeros with which a new Raft log file grows, the hourly status of Nodes, other rare events, and the
     write amplification inside a card."""
     periods = max(1, args.minutes * 60 // MAX_BACKOFF)
-    with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"):
+    with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"), repeated_requests("no-endpoints"):
         failover.wait_until_ready()
         api = bramble_api(1)
-        create_workloads(api)
-        request_services_repeatedly("no-endpoints")
+        create_applications(api)
         traces = {node: CardTrace(node) for node in NODE_TITLES}
+        # Logs come first, because the kubelet writes the event counts of a crash loop for minutes after its pod is deleted.
+        with repeated_requests(*APPLICATION_NODES):
+            logging_totals = measure_logging(traces)
+        create_crash_loop(api)
         print("waiting about six minutes for the steady state", file=sys.stderr, flush=True)
         retry_until_true("the longest back-off", lambda: has_max_backoff(api), TRACE_INTERVAL, 2 * MAX_BACKOFF)
         collect_writes(traces, WRITEBACK_SECONDS)
         initial_restarts = read_crash_status(api)["restartCount"]
         results = measure_steady_state(traces, periods * (MAX_BACKOFF + CRASH_SECONDS))
         restarts = read_crash_status(api)["restartCount"] - initial_restarts
-        for node, daily in measure_logging(api, traces).items():
+        for node, daily in logging_totals.items():
             results[node][LOGGING_ROW] = daily
         if restarts != periods:
             sys.exit(f"no steady state: {restarts} restarts in {periods} periods; repeat it on a less busy machine")
