@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum FloatingAddressRequest {
     List,
-    /// `None` removes it.
+    /// `None` removes the cluster address.
     SetClusterAddress(Option<IpAddr>),
     /// Addresses, ranges and networks, separated by commas. `None` removes the pool.
     SetPool(Option<String>),

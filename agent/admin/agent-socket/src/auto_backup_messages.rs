@@ -60,7 +60,7 @@ pub struct AutoBackupStatus {
     pub problems: Vec<String>,
 }
 
-/// The last backup of so many days, weeks and months is kept.
+/// The numbers of days, weeks and months for which the last backup is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRetention {
     pub daily: u16,

@@ -25,7 +25,7 @@ pub enum NotificationFormat {
     Json,
 }
 
-/// It has only the scheme, host and port of each URL.
+/// Shows only the scheme, host and port of each URL, because the rest can be secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NotifyStatus {

@@ -93,7 +93,7 @@ pub struct StatusPages {
 }
 
 impl StatusPages {
-    /// It must run inside a Tokio runtime.
+    /// Must be called inside a Tokio runtime.
     pub fn new(config: DashboardConfig, sources: DashboardSources) -> Self {
         let DashboardSources {
             client,

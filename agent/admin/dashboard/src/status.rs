@@ -60,7 +60,7 @@ pub(crate) struct DashboardStatus {
     /// Number of pods in each phase.
     #[serde(skip)]
     pub(crate) phases: BTreeMap<String, usize>,
-    /// Has selected the sites, problems, workloads, pods, claims, devices, services and events.
+    /// The filter that has selected the sites, problems, workloads, pods, claims, devices, services and events.
     #[serde(skip)]
     pub(crate) filter: RowFilter,
     /// The namespaces that the form of the filter offers.

@@ -128,13 +128,13 @@ impl<'a> ObjectCreator<'a> {
         let kind_key = group_and_kind(id);
         let kind = match self.kinds.find_kind(id).await {
             Ok(kind) => kind,
-            // An `apiVersion` with other characters than those of a URL leads to the second error.
+            // The API errors occur if `apiVersion` has characters that are not valid in a URL.
             Err(
                 ObjectError::UnknownKind { .. }
                 | ObjectError::Api(ApiError::BuildRequest(_) | ApiError::InvalidResponse(_)),
             ) => {
                 let versions = self.custom_versions.get(&kind_key).map(Vec::as_slice).unwrap_or_default();
-                // These objects have a finding already, which says more.
+                // An unrendered object already has a more specific finding.
                 if !(versions.is_empty() && is_unrendered(input)) {
                     report_unserved_kind(input, versions, self.findings);
                 }

@@ -115,7 +115,7 @@ impl OutageNotifier {
             self.state = OutageState::ReportedByOtherNode;
             return None;
         }
-        // Only this node is cut off from the leader, which reports that.
+        // If another node has a leader, the cluster works, and the leader reports that this node is cut off.
         if reports.values().any(|report| report.has_leader) {
             self.leaderless_for = Duration::ZERO;
             return None;

@@ -205,7 +205,7 @@ impl ProblemNotifier {
         let waiting = &mut self.record.waiting;
         let position = waiting.iter().position(|change| change.id == id);
         let transition = match (position.map(|position| waiting.remove(position).transition), transition) {
-            // The owner was told that the problem exists, which is true again.
+            // The end of the problem was never sent, so the last notification is correct again.
             (Some(Ended), Began) => return,
             (Some(Began), Ended) => BeganAndEnded,
             _ => transition,

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// Collecting stops this long after the last viewer left. A scrape or a reload once a minute must not list everything again.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// The same after a command. A script that repeats the command in a loop must not list everything each time.
+/// The idle timeout after a command. A script that repeats the command in a loop must not list everything each time.
 const COMMAND_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The viewers of one kind of data. Clones share the count.

@@ -26,7 +26,7 @@ pub(crate) const QUICK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The page shows at most this many machines.
 const MAX_MACHINES: usize = 128;
-/// A node has fewer checks than this.
+/// Limits the faults in one report. A node has fewer checks, so a valid report loses no fault.
 const MAX_FAULTS: usize = 32;
 /// This limits the memory that the report of one node can take.
 const MAX_OBJECT_FAULTS: usize = 200;

@@ -37,7 +37,7 @@ pub(crate) fn find_store_address(cache: &ClusterCache) -> Option<SocketAddr> {
     Some(SocketAddr::new(service.cluster_ip.parse().ok()?, STORE_PORT))
 }
 
-/// A string of JSON is also one of PromQL.
+/// Quotes a text for PromQL, which accepts the string syntax of JSON.
 fn quote(text: &str) -> String {
     Value::from(text).to_string()
 }

@@ -20,7 +20,7 @@ impl ProblemFinder {
         self.list_with_timeout(REPORT_TIMEOUT).await
     }
 
-    /// The same for a user who waits. A node counts as silent sooner, and the watches stop sooner.
+    /// Lists the problems for a user who waits. A node counts as silent sooner, and the watches stop sooner.
     pub async fn list_quickly(&self) -> ProblemList {
         let viewer = self.0.register_cluster_viewer();
         let list = self.list_with_timeout(QUICK_REPORT_TIMEOUT).await;

@@ -6,7 +6,7 @@ use machine_monitor::{CurrentPodUsage, MAX_MEASURED_PODS, PodUsageHistory, PodUs
 use serde::{Deserialize, Serialize};
 use volume_rules::StoredVolume;
 
-/// Of each node, so many claims and volumes are kept.
+/// The maximum number of claims, and of volumes, that are kept from one node's report.
 const MAX_VOLUMES: usize = 500;
 
 /// Provides the usage of pods and volumes. Each method returns `None` if there is no answer, also if the node's agent

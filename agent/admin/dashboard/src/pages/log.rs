@@ -6,7 +6,7 @@ use crate::web::sign_in::{TokenClient, TokenError};
 /// The page shows at most this much of the end, so that it stays small.
 const MAX_LOG_BYTES: usize = 40_000;
 
-/// What a page shows instead of a log, or the log.
+/// The log on a page, or the reason why the page has no log.
 #[derive(Debug, PartialEq)]
 pub(crate) enum LogContent {
     SignInRequired,

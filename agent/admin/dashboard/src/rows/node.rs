@@ -38,7 +38,7 @@ pub(crate) struct NodeRow {
     /// Number of active pods on the node. `DashboardStatus::new` sets it, because the Node object does not
     /// have it.
     pub(crate) pods: usize,
-    /// The sum of its pods' requests. `DashboardStatus::new` sets it too.
+    /// The sum of the memory requests of the node's pods. `DashboardStatus::new` sets it.
     pub(crate) requested_memory_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allocatable_memory_bytes: Option<u64>,

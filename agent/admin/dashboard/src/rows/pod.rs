@@ -38,7 +38,7 @@ pub(crate) struct PodRow {
     pub(crate) usage: Option<PodUsageSample>,
     #[serde(skip)]
     pub(crate) uid: String,
-    /// The first one is that with the problem.
+    /// The container with the problem comes first.
     #[serde(skip)]
     pub(crate) containers: Vec<ContainerRow>,
     /// The limits for all containers together.

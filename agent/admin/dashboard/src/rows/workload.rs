@@ -20,7 +20,7 @@ pub(crate) struct ReplicatedWorkload {
     pub(crate) ready_replicas: usize,
     pub(crate) desired_replicas: usize,
     pub(crate) problem: Option<Diagnosis>,
-    /// They tell which Services belong to the workload while it has no pods.
+    /// The labels of the pod template. They tell which Services belong to the workload while it has no pods.
     pub(crate) pod_labels: Option<Labels>,
 }
 

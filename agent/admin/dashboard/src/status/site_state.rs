@@ -75,7 +75,7 @@ pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: 
     let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
     match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
         state if is_faulty => state.max(SiteState::Degraded),
-        // Without a report, a fault can be missing.
+        // Faults come from the reports of the nodes. Before the first report, a faulty site would be shown as ready.
         SiteState::Ready if machines.machines().next().is_none() => SiteState::Unknown,
         state => state,
     }

@@ -154,7 +154,7 @@ pub(super) fn collect_workloads<'a>(
             _ => &mut workload.newest_other_pod,
         };
         *newest_pod = Some(pod.creation_timestamp).max(*newest_pod);
-        // A controller replaces its failed pods.
+        // An ended pod with an owner is no problem of the workload, because its controller replaces failed pods.
         workload.has_problem |= pod.problem.is_some() && (pod.is_active() || pod.owner.is_none());
         if pod.is_active() {
             workload.active_pods += 1;

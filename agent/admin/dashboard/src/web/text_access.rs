@@ -1,4 +1,4 @@
-//! Asks the API which objects a user may list. She sees the text of only these objects on the pages.
+//! Asks the API which objects a user may list. The pages show the user the text of only these objects.
 
 use std::collections::BTreeSet;
 

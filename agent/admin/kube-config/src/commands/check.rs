@@ -76,7 +76,7 @@ pub(crate) struct CheckResult {
 #[serde(rename_all = "camelCase")]
 pub(crate) enum CheckStatus {
     Ok,
-    /// It could not be measured.
+    /// The check could not measure its value.
     Unknown,
     /// The node works, but not as well as it could, or not for long.
     Warning,

@@ -100,7 +100,7 @@ fn check_settings_file(file: &Path, boot: &Path, root: &Path) -> Result<()> {
     let name = || file.display().to_string();
     let bytes = std::fs::read(file).with_context(name)?;
     let text = card_settings::decode_settings_file(bytes).with_context(name)?;
-    // The node's own file has lost its secrets. A file for another card needs its own.
+    // The node has moved the secrets out of its own file. A file for another card has to contain its secrets.
     let is_own_file = file.canonicalize().is_ok_and(|file| file == boot.join(SETTINGS_FILE));
     let secrets = read_state_file(&root.join(STATE_DIRECTORY).join(SECRETS_FILE)).filter(|_| is_own_file);
     let mut parsed_settings = parse_settings_with_secrets(&text, root, &secrets.unwrap_or_default());
@@ -240,7 +240,7 @@ impl CombinedSettings {
     /// `new_import` is from Imager's files that are on the card now.
     fn load(file_settings: NodeSettings, new_import: Option<ImagerSettings>, root: &Path) -> Result<Self> {
         let mut defaults = read_default_settings(root)?;
-        // The defaults of an image do not know the board.
+        // The defaults of an image can configure Wi-Fi although this board has none.
         defaults.wifi = defaults.wifi.filter(|_| has_wifi(root));
         let mut imported = imager::load_imported_settings(&root.join(STATE_DIRECTORY))?.unwrap_or_default();
         if let Some(mut new_import) = new_import {

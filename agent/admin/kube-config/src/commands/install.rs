@@ -118,7 +118,7 @@ pub(crate) fn require_memory_controller() -> Result<()> {
         bail!(error.with_remedy());
     }
     if let Some(path) = enable_memory_controller(root)? {
-        // A package that was installed into an image has not done this yet.
+        // After an installation into an image, pressure information is still off. The same reboot can enable it.
         try_to_enable_pressure_information(root);
         bail!(
             "this system booted without the memory controller, which containers need. It is now enabled in {}: \

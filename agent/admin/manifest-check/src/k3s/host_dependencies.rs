@@ -82,7 +82,7 @@ pub(crate) fn report_host_dependencies(
             report_node_labels(input, &selector, findings);
         }
         for class in find_pod_settings(input, "runtimeClassName").iter().filter_map(Value::as_str) {
-            // The API itself refuses a Pod.
+            // A Pod needs no finding here, because the API refuses a Pod whose RuntimeClass is missing.
             if K3S_RUNTIME_CLASSES.contains(&class)
                 && !runtime_classes.contains(class)
                 && !input.is_kind("", "Pod")

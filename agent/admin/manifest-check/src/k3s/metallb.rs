@@ -48,7 +48,7 @@ pub(crate) fn report_address_pools(
         let remedy = format!("leave it out with MetalLB, and run `kube-config address-pool {pool}`");
         findings.add_once(FindingStatus::Warning, input, message, &remedy);
     }
-    // A range can be a variable.
+    // An invalid pool is not recommended. For example, a range can be a variable of a template.
     pool.parse::<AddressPool>().ok()?;
     let metadata = json!({"name": SETTINGS_NAMESPACE, "annotations": {ADDRESS_POOL_ANNOTATION: pool}});
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});

@@ -44,7 +44,7 @@ pub(crate) fn find_origin(object: &ManifestObject) -> ObjectOrigin<'_> {
     let has_builtin_controller =
         metadata["ownerReferences"].as_array().into_iter().flatten().any(is_builtin_controller);
     let is_api_service = id.api_version == "v1" && id.namespace == "default" && id.name == "kubernetes";
-    // The claims of a StatefulSet have data, so users move them.
+    // A claim is not skipped because of its controller: users move the claims of a StatefulSet with their data.
     if (has_builtin_controller && id.kind != "PersistentVolumeClaim")
         || annotation("objectset.rio.cattle.io/owner-gvk").starts_with(HELM_CHART_API)
         || metadata["labels"]["bramble.io/builtin"] == "true"

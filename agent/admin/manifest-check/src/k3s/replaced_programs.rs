@@ -99,7 +99,7 @@ pub(crate) fn report_replaced_programs(input: &InputObject, findings: &mut Findi
                 "but Bramble runs no CNI plugins",
                 "leave it out. The pod network and NetworkPolicies are part of Bramble",
             ),
-            // In another namespace, it is an application, for example the DNS server of a LAN.
+            // Outside of kube-system, a DNS server is an application, for example the DNS server of a LAN.
             ProgramRole::ClusterDns if input.object.id.namespace != "kube-system" => continue,
             ProgramRole::ClusterDns => (
                 FindingStatus::Warning,
@@ -156,7 +156,7 @@ pub(crate) fn remove_findings_about_other_classes(objects: &[InputObject], findi
         classes.iter().any(|class| class == str_at(&gateway.object.content, "/spec/gatewayClassName"))
     };
     if of_kind("Gateway").next().is_some() && of_kind("Gateway").all(has_other_controller) {
-        // The add-on would replace the definitions of that controller.
+        // The add-on gateway-api is not recommended, because it would replace the other controller's definitions.
         let texts = [&format!("{MISSING_ADDON_PREFIX}gateway-api"), "needs a Gateway that Bramble serves"];
         findings.retain(|finding| !texts.iter().any(|text| finding.message.starts_with(text)));
     }

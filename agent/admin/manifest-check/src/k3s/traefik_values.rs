@@ -313,7 +313,7 @@ fn classify_entry_point(path: &str, value: &str) -> Option<Purpose> {
         ["tls", "options"] if value != "default" => Purpose::OtherRestriction,
         _ if !is_for_sites => Purpose::FurtherEntryPoint,
         ["redirectto" | "redirections", ..] if name == "web" => Purpose::Redirect,
-        // Routes that name no entry point are then only served with TLS.
+        // If `websecure` is the default, routes that name no entry point are only served with TLS.
         ["asdefault"] if name == "websecure" => Purpose::Redirect,
         ["middlewares"] => Purpose::Middlewares,
         ["forwardedheaders" | "proxyprotocol", "trustedips"] => Purpose::TrustedProxies,

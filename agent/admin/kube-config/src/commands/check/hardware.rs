@@ -40,7 +40,7 @@ struct HardwareReport {
 /// Runs the tests, and prints their results after `checks`. Fails if there is a problem.
 pub(super) async fn run(mut checks: Vec<CheckResult>, socket: &Path, json: bool) -> Result<ExitCode> {
     let root = Path::new("/");
-    // `checks` has the error of invalid settings.
+    // Invalid settings need no error here, because `checks` already reports them.
     let settings = AgentSettings::load(root).unwrap_or_default();
     let state_directory = machine::existing_directory(&settings.data_dir);
     eprintln!("Testing the hardware. This takes about a minute.");

@@ -22,7 +22,7 @@ pub(super) fn check_pod_connection(api_port: u16) -> Option<CheckResult> {
     let address = SocketAddr::from((gateway, api_port));
     let connect = move || TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map(drop);
     connect().ok()?;
-    // The thread cannot be used for anything else afterwards.
+    // The test needs its own thread, because the thread stays in the pod's network namespace.
     let pod_thread = std::thread::spawn(move || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
         Some(connect())

@@ -157,7 +157,7 @@ fn update_authorized_keys(root: &Path, old_keys: &[String], new_keys: &[String])
     if new_text.lines().eq(text.lines()) {
         return Ok(());
     }
-    // SSH does not start without the file.
+    // An empty file is removed, so that the SSH server does not start on a node without keys.
     let content = Some(new_text).filter(|text| !text.is_empty());
     apply_file(root, &PlannedFile { path: AUTHORIZED_KEYS_FILE, content, mode: 0o644 })
 }

@@ -44,8 +44,8 @@ pub(super) async fn set_up_data_disk(settings: &DataDiskSettings, root: &Path, s
     replace_file(&record_path, record.as_bytes(), 0o600)
 }
 
-/// Whether the node is in a cluster. This mounts the data disk, since the agent starts later. If that is missing, the node
-/// counts as a member unless it still waits for its role.
+/// Whether the node is in a cluster. This mounts the data disk, since the agent starts later. If the disk is missing, the
+/// node counts as a member unless it still waits for its role.
 pub(super) fn is_cluster_member(root: &Path) -> bool {
     let data_dir = AgentSettings::load(root).unwrap_or_default().data_dir;
     let directory = DataDirectory::new(&root.join(data_dir.strip_prefix("/").unwrap_or(&data_dir)));

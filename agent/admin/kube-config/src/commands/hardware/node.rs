@@ -54,7 +54,7 @@ impl NodeHardware {
             .and_then(|()| File::open(&directory))
             .and_then(|file| file.lock().map(|()| file))
             .with_context(|| format!("locking {}", directory.display()))?;
-        // Without the state, the settings get a new trial.
+        // If the state file is missing or damaged, the settings get a new trial.
         let state: HardwareState = read_json(&directory.join(STATE_FILE))?.unwrap_or_default();
         let files = SlotBootFiles { boot: boot.to_owned(), slot };
         Ok(Self { root: root.to_owned(), files, cmdline, saved_state: state.clone(), state, _lock: lock })
