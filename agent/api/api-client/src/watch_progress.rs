@@ -129,7 +129,7 @@ impl WatchProgress {
         let mut result = None;
         self.0.send_if_modified(|state| {
             result = Some(change(state));
-            // All waiting tasks wait for something that needs a request.
+            // Tasks only wait for states that have a request, so no task has to be woken while there is none.
             !state.requests.is_empty()
         });
         result.unwrap_or_else(|| unreachable!("send_if_modified calls its argument"))

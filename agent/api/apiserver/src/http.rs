@@ -152,7 +152,7 @@ impl RequestHandler {
             Ok(response) => (response, None),
             Err(status) => {
                 let mut response = error_responder.error_response(&status);
-                // Status 504 with a delay for the next attempt refuses a future resource version, without a wait.
+                // A 504 with `retry_after` is not a timeout: it refuses a future resource version at once.
                 if status.code == StatusCode::GATEWAY_TIMEOUT && status.retry_after.is_none() {
                     response.extensions_mut().insert(TerminatedRequest);
                 }

@@ -42,7 +42,7 @@ async fn create_missing_api_services(storage: &ObjectStorage) -> Result<()> {
         return Ok(());
     }
     match storage.durable().commit(Txn { writes }).await {
-        // A client has just written one of them. The next call handles the others.
+        // A conflict means that a client has just written one of the APIServices. The next call writes the others.
         Ok(_) | Err(CommitError::Conflict { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

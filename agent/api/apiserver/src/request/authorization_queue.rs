@@ -14,7 +14,7 @@ use super::memory_budget::{MAX_QUEUE_TIME, MAX_WAITING_REQUESTS, NODE_WATCH_FACT
 use crate::authorization::User;
 use crate::status::{Result, Status};
 
-/// One node gets half of these, which is one for each core of a Pi.
+/// One node gets half of the searches, which is one for each core of a Pi.
 const CONCURRENT_SEARCHES: usize = 8;
 /// The resources that a node may use only if one of its pods or an Ingress refers to them.
 const REFERENCED_RESOURCES: [&str; 4] =

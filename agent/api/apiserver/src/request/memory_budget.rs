@@ -18,7 +18,7 @@ const MEMORY_DIVISOR: u64 = 32;
 const POOL_BYTES_RANGE: (u64, u64) = (16 << 20, 256 << 20);
 /// Upstream lets a request wait as long: a quarter of its timeout for requests.
 pub(super) const MAX_QUEUE_TIME: Duration = Duration::from_secs(15);
-/// One client gets half of these places. A controller lists all its kinds at once when it starts.
+/// One client can fill half of the queue. The queue is long, because a controller lists all its kinds at once when it starts.
 pub(super) const MAX_WAITING_REQUESTS: usize = 2048;
 /// The estimated memory of an idle watch.
 const WATCH_BYTES: usize = 8 << 10;

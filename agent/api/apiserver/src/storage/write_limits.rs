@@ -40,7 +40,7 @@ impl WritePriority {
         match resource {
             _ if context.is_internal || (change == WriteKind::Deletion && is_small) => Self::Essential,
             ("" | "events.k8s.io", "events") => Self::Ordinary,
-            // This includes the removal of finalizers and owners.
+            // Writes that shrink an object include the removal of finalizers and owners, which deletions wait for.
             _ if growth < 0 => Self::Essential,
             ("", "nodes") | ("coordination.k8s.io", "leases") if is_system && is_small => Self::Essential,
             ("", "nodes") | ("coordination.k8s.io", "leases") if is_small_update => Self::Maintenance,

@@ -87,7 +87,7 @@ impl ResourceVerbs {
                 object_gvk: None,
             };
             let validation_writes = self.admission.validate(attributes).await?;
-            // Upstream's storage checks this, so the errors of validation and admission come first.
+            // Upstream checks the resource version in its storage, so the errors of validation and admission come first.
             if has_resource_version {
                 return Err(Status::bad_request(
                     "resourceVersion should not be set on objects to be created",

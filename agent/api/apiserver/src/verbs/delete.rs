@@ -152,7 +152,7 @@ fn orphans_by_default(kind: &KindDescriptor) -> bool {
     matches!((&*kind.group, &*kind.plural), ("", "replicationcontrollers") | ("batch", "jobs"))
 }
 
-/// Returns the grace period of a deletion. That of the request replaces that of the pod, even if the pod's is 0.
+/// Returns the grace period of a deletion. The request's period replaces the pod's period, even if the pod's is 0.
 fn grace_period_seconds(kind: &KindDescriptor, object: &Value, options: &DeleteOptions) -> i64 {
     const POD_GRACE_PERIOD: &str = "/spec/terminationGracePeriodSeconds";
     match options.grace_period_seconds {

@@ -154,7 +154,7 @@ async fn only_controllers_and_kubelets_are_exempt_from_strict_rules() {
         let path = format!("{PODS_PATH}?dryRun=All");
         server.send_request(request_as_user(Method::POST, &path, user, group, pod.clone()))
     };
-    // The same user applies the manifests of a node.
+    // The controllers' user also applies a node's manifests, so its pods without an owner get the strict rules.
     create(apiserver::CONTROLLER_USER, "system:masters", &pod).await.expect_failure(422);
     pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node", "name": "n1",
         "uid": node["metadata"]["uid"], "controller": true}]);

@@ -113,7 +113,7 @@ fn min_json_bytes(schema: &StructuralSchema) -> u64 {
                 name.len() as u64 + 4 + schema.property(name).map_or(0, min_json_bytes).max(DELIMITER_BYTES)
             };
             let mut required: Vec<&String> = limits.iter().flat_map(|limits| &limits.required).collect();
-            // Repeated names in nested objects would take exponential time.
+            // Duplicates in `required` would make this recursion take exponential time in nested objects.
             required.sort_unstable();
             required.dedup();
             DELIMITER_BYTES + required.into_iter().map(field_bytes).sum::<u64>()

@@ -67,7 +67,7 @@ impl fmt::Display for DuplicateKey {
 #[derive(Debug, Default)]
 pub struct YamlDocument {
     pub value: Value,
-    /// The first few of them. They are not known if a file was read as JSON.
+    /// The first few duplicate keys. Duplicates are not detected in a file that was read as JSON.
     pub duplicate_keys: Vec<DuplicateKey>,
     /// Like `value`, but scalars such as `yes` and `0644` are strings, for [`restore_unquoted_strings`]. Null if a
     /// file has no such scalar, and for the body of a request.

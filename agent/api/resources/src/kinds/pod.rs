@@ -60,7 +60,7 @@ pub const POD: BuiltinKind = BuiltinKind {
     ],
     defaults: set_pod_defaults,
     prepare_for_create: prepare_new_pod,
-    // The kubelet would take another spelling for a resize.
+    // The kubelet would mistake another spelling of a quantity, such as `1000m` for `1`, for a resize.
     prepare_for_update: |new, old| restore_quantity_spellings(old, new, &["spec"]),
     rules: &[
         FieldRule::METADATA,
