@@ -5,7 +5,7 @@ use std::sync::Arc;
 use machine_monitor::{FaultImpact, NodeFault, ObjectFaultRegistry};
 use tokio::sync::watch;
 
-/// It is cheap to clone.
+/// Clones share the faults.
 #[derive(Clone, Debug, Default)]
 pub struct FaultRegistry {
     node_faults: Arc<watch::Sender<Vec<NodeFault>>>,

@@ -15,7 +15,7 @@ pub async fn keep_files_intact(files: NodeFiles, faults: FaultRegistry) {
     loop {
         let files = files.clone();
         let first_error = sys::run_blocking(move || files.repair()).await.into_iter().next();
-        // The running node has everything that it needs in memory.
+        // A damaged file is only a warning, because the running node has everything that it needs in memory.
         let fault = first_error.map(|error| {
             NodeFault::new(FAULT_NAME, FaultImpact::Warning, format!("{:#}", error.cause), error.remedy)
         });

@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 0, "a client may stop reading for long");
     }
 
-    /// The node would otherwise miss its heartbeats, and lose its pods as well.
+    /// A node that searched for too long would miss its heartbeats, and lose its pods.
     #[tokio::test]
     async fn offline_members_do_not_delay_the_search_for_the_leader() {
         let unresponsive_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

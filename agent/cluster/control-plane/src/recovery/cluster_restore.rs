@@ -53,7 +53,7 @@ pub fn install_backup(
     let snapshot = KeyspaceSnapshot::decode(&backup.state)?;
     let storage_keys = storage_keys_in_backup(backup)?;
     let VerifiedState { cluster_id, settings, cas, .. } = verify_state(&snapshot, &storage_keys)?;
-    // This node may already have newer storage keys.
+    // The backup's storage keys are added to this node's keys, because the node may already have newer keys.
     NodeStorageKeys::load(files.clone()).override_with(storage_keys.to_vec())?;
     let authority = cas.signing_authority()?;
     let (certificate, fingerprint) =

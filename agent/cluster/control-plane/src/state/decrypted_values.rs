@@ -12,7 +12,7 @@ use store::{KvRecord, Revision};
 /// a restore.
 type CiphertextId = (Arc<str>, Revision, Option<[u8; 16]>);
 
-/// It is cheap to clone.
+/// Clones share the decrypted values.
 #[derive(Clone, Default)]
 pub struct DecryptedValues(Arc<Mutex<BTreeMap<CiphertextId, Weak<Plaintext>>>>);
 

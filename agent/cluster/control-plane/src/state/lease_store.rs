@@ -100,7 +100,7 @@ impl Kv for LeaseStore {
         self.volatile_store.revision()
     }
 
-    /// Leases are renewed while the disks are full.
+    /// Ignores the state of the disks, because Leases have to be renewed while the disks are full.
     fn space(&self) -> StoreSpace {
         let quota_bytes = self.replicated_store.space().quota_bytes.map(|bytes| bytes / QUOTA_DIVISOR);
         StoreSpace { quota_bytes, ..self.volatile_store.space() }

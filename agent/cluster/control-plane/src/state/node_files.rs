@@ -263,7 +263,7 @@ impl NodeFiles {
                 let [key, cas] = [NodeFile::Key, NodeFile::Cas].map(|file| self.read(file).ok().flatten());
                 verification::verify_certificate(text, key.as_deref(), cas.as_deref())
             }
-            // Only the cluster's state shows whether they are right, see `recovery::lost_storage_keys`.
+            // Only the cluster's state shows whether the keys are the right ones. See `recovery::lost_storage_keys`.
             NodeFile::StorageKeys => Ok(serde_json::from_str::<StorageKeys>(text).map(drop)?),
             NodeFile::Kubeconfig => verification::verify_kubeconfig(text),
         }

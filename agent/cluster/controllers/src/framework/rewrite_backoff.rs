@@ -68,7 +68,7 @@ impl RewriteBackoff {
         }
         outcome.writes.clear();
         outcome.requeue_within(remaining_time);
-        // The first delay can also follow a check of the last write that finds nothing to do.
+        // The first delay causes no warning: it can also follow a check of the last write that finds nothing to do.
         if previous.count > UNDELAYED_WRITES && !std::mem::replace(&mut previous.is_reported, true) {
             outcome.writes.push(ApiWrite::RecordEvent(warning));
         }

@@ -270,7 +270,7 @@ fn slice_labels(service: &Service) -> BTreeMap<String, String> {
     if service.spec.as_ref().and_then(|s| s.cluster_ip.as_deref()) == Some("None") {
         labels.insert(HEADLESS_LABEL.to_owned(), String::new());
     } else {
-        // Service proxies would ignore the slice.
+        // If the slice inherited this label from its Service, service proxies would ignore the slice.
         labels.remove(HEADLESS_LABEL);
     }
     labels

@@ -164,7 +164,7 @@ fn is_served_by_nodes(service: &Service, cx: &ReconcileContext<'_>) -> bool {
 
 fn requests_other_address(service: &Service, cx: &ReconcileContext<'_>) -> bool {
     match requested_address_annotation(service) {
-        // Users of kube-vip give load balancers the address of the control plane in this way.
+        // Users of kube-vip use the annotation to give a load balancer the address of the control plane.
         Some(address) => !is_cluster_address(address, cx),
         None => requested_ip(service).is_some_and(|ip| !is_address_of_nodes(ip, cx)),
     }

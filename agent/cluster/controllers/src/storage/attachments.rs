@@ -89,7 +89,7 @@ fn volumes_of_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
         cluster.volume_attachments.all().filter(|attachment| Some(&attachment.spec.node_name) == node);
     let mut keys = match change.old {
         Some(_) => keys_of(attachments.filter_map(|attachment| volume_of_attachment(attachment, cluster))),
-        // Pods may have waited for this node.
+        // Pods may already be bound to a new node, so any volume may need an attachment to it.
         None => keys_of(cluster.persistent_volumes.all()),
     };
     keys.extend(change.versions().flat_map(attached_volumes).map(|volume| ObjectName::new("", &volume.name)));
@@ -160,7 +160,7 @@ fn reconcile_attachments(unique_name: &str, cx: &ReconcileContext<'_>) -> Reconc
         });
         outcome.writes.extend(update_attached_volumes(node, unique_name, is_attached));
     }
-    // The new versions of these nodes cause another reconcile.
+    // The attachments can wait, because the updates of the nodes cause another reconcile.
     if !outcome.writes.is_empty() {
         return outcome;
     }

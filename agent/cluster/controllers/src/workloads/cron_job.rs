@@ -86,7 +86,7 @@ fn reconcile_cron_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>
     outcome.writes.extend(run_writes);
     if cron.status.as_ref() != Some(&status) {
         outcome.writes.push(ApiWrite::update_status(CronJob { status: Some(status), ..cron.clone() }));
-        // These follow the status, so that a conflict does not repeat them.
+        // The events are written after the status, so that the retry after a conflict does not record them twice.
         outcome.writes.extend(missing_job_events(cron, &jobs));
     }
     outcome

@@ -29,7 +29,7 @@ pub(crate) use crate::cache::objects::NamespacedName;
 
 /// A change that one of the scheduler's watches reports.
 #[derive(Debug)]
-// Events are boxed as a whole while they wait.
+// Large variants need no box, because the whole event is boxed while it is queued.
 #[allow(clippy::large_enum_variant)]
 pub(crate) enum ClusterEvent {
     Pod(ObjectEvent<Arc<Pod>>),

@@ -117,7 +117,7 @@ impl VolumeCache {
         self.assumed_reservations.len() < count
     }
 
-    /// The volume controller is about to change a new volume, which would make its reservation fail.
+    /// A `Pending` volume is skipped: the volume controller is about to change it, which would make the reservation fail.
     fn can_reserve(&self, volume: &PersistentVolume, claim: &NamespacedName) -> bool {
         let is_new = volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Pending"));
         !is_new

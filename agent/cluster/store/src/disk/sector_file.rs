@@ -67,7 +67,7 @@ impl SectorFile {
         if self.remaining_bytes() >= bytes {
             return Ok(());
         }
-        // Each allocation writes metadata of the file system.
+        // The file grows in large steps, because each allocation writes metadata of the file system.
         let length = (self.end + bytes).next_multiple_of(MAX_RESERVED_BYTES);
         let result = allocate(&self.file, length);
         // A failed allocation can have succeeded in part.

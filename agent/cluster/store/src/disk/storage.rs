@@ -165,7 +165,7 @@ impl DiskStorage {
         let is_full = self.inject_fault(DiskOperation::Reserve).is_err_and(|error| is_out_of_space(&error))
             || is_file_system_full(&self.dir, self.is_full());
         let Some(log) = &mut self.log else { return };
-        // The next append reports other errors.
+        // Only a lack of space matters here. The next append reports other errors.
         let is_full =
             is_full || log.file.reserve(self.reserve_bytes).is_err_and(|error| is_out_of_space(&error));
         let measurement = if is_full || self.lacks_room_for_snapshot {
@@ -259,7 +259,7 @@ impl DiskStorage {
         }
         self.rename_next_snapshot(SNAPSHOT)?;
         match self.start_log(position, later_entries, true) {
-            // The current log continues both snapshots, and has its reserve.
+            // Without space for a new log, the current log stays in use: it continues both snapshots, and has its reserve.
             Err(error) if is_out_of_space(&error) && !self.is_log_damaged => Ok(()),
             result => result,
         }
@@ -384,7 +384,7 @@ impl SnapshotFile {
             Err(error) if is_out_of_space(&error) => error,
             result => return result.map(|()| file),
         };
-        // Returns what was allocated before the error.
+        // Frees the space that the failed allocation has taken.
         file.set_len(0)?;
         let previous_path = self.dir.join(PREVIOUS_SNAPSHOT);
         let Ok(previous) = File::options().write(true).open(&previous_path) else { return Err(error) };

@@ -10,7 +10,7 @@ use crate::replication::in_memory_log::{InMemoryLog, LogPosition};
 pub(crate) const LOST_ENTRIES: &str =
     "this node's log lacks entries that it had acknowledged, or contradicts the leader's";
 
-/// The leader's disk has lost entries. Only an only voter can be elected with such a log.
+/// Means that the leader's disk has lost entries. A node with such a log can be elected only as the sole voter.
 pub(crate) const CONFLICTING_ENTRY: &str = "conflicts with a committed entry";
 pub(crate) const UNKNOWN_ENTRIES: &str = "acknowledges entries that this node does not have";
 

@@ -311,7 +311,7 @@ impl RaftThread {
                 Some(DiskSpace::Unwritable) => CommitError::Disk(UNWRITABLE_MAJORITY.to_owned()),
                 _ => return,
             };
-            // These entries are committed if the disks recover.
+            // The proposals fail, but their entries stay in the log and are committed if the disks recover.
             self.core.fail_pending_proposals(&error);
         }
     }

@@ -157,7 +157,7 @@ fn is_volume_on_node(volume: &PersistentVolume, node: &Node) -> bool {
             node_name(node),
             &node.metadata.labels.clone().unwrap_or_default(),
         ),
-        // A directory of the same name on another node does not have the data.
+        // A `hostPath` or `local` volume cannot move: the same directory on another node does not have the data.
         None => spec.host_path.is_none() && spec.local.is_none(),
     }
 }

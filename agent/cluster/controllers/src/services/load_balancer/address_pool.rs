@@ -147,7 +147,7 @@ fn can_share_address(service: &Service, other: &Service) -> bool {
             .find_map(|name| service.annotations().get(*name).cloned())
             .filter(|key| !key.is_empty())
     };
-    // One node holds the address, and has to serve both.
+    // One node holds a shared address, so two services with the policy `Local` have to select the same pods.
     let selector = |service: &Service| {
         (service.namespace(), service.spec.as_ref().and_then(|spec| spec.selector.clone()))
     };

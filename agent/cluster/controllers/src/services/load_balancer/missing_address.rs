@@ -50,7 +50,7 @@ pub(super) fn find_address_fault(service: &Service, cx: &ReconcileContext<'_>) -
             ),
         )
     } else if let Some(message) = ports_error_message(service) {
-        // This controller has written the message from port numbers and names.
+        // The message is safe to show, because this controller has built it only from port numbers and names.
         (
             message.to_owned(),
             format!(

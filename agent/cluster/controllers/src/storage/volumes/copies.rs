@@ -47,7 +47,7 @@ fn volumes_affected_by_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> 
     names_of(change.cluster.persistent_volumes.all().filter(|volume| is_local_path(volume)))
 }
 
-/// A transfer can wait for the end of a pod.
+/// Returns the volumes with a transfer when a pod is deleted, because a transfer can wait for the end of a pod.
 fn volumes_in_transfer(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
     let volumes = change.cluster.persistent_volumes.all().filter(|_| change.is_deleted);
     names_of(volumes.filter(|volume| volume.annotations().contains_key(TRANSFER_ANNOTATION)))
@@ -102,7 +102,7 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
             Some(write) => return ReconcileOutcome::new(vec![write]),
             None => explain_unused_settings(&cached.volume, &settings),
         },
-        // The copies continue as before.
+        // With invalid settings, the volume keeps its previous settings for copies.
         Err(error) => {
             outcome.fault = Some(Box::new(describe_invalid_settings(claim, error.to_string())));
             Some(error.to_string())

@@ -21,7 +21,7 @@ use crate::nodes::lifecycle::replacement::ReplacementFinder;
 use crate::pod;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A transfer that waits for a node still has a deadline.
+/// How often a waiting transfer is reconciled, so that the leader notices the transfer's deadline.
 const WAIT_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct CachedCluster<'a>(pub &'a ReconcileContext<'a>);

@@ -24,7 +24,7 @@ pub(super) fn next_pod_writes(
     }
     let mut is_any_unavailable = false;
     for ordinal in view.first_ordinal..view.first_ordinal.saturating_add(view.replica_count) {
-        // A lost pod is always replaced, because it may be one of those that could run.
+        // Only ordinals above the highest pod need budget. A lost pod is always replaced, because it may have been running.
         if view.pods.last_key_value().is_none_or(|(highest, _)| ordinal > *highest) && budget.take(1) == 0 {
             break;
         }
