@@ -16,7 +16,7 @@ pub(crate) const MESSAGE_PORT: u16 = 8473;
 
 const BROADCAST: MacAddress = MacAddress([0xff; 6]);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// RFC 4861 requires it for neighbour discovery.
+/// RFC 4861 requires this hop limit for neighbour discovery.
 const HOP_LIMIT: u8 = 255;
 /// The type and length of the options with a MAC address (RFC 4861, section 4.6.1).
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];

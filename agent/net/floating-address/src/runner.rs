@@ -193,7 +193,7 @@ impl ElectionRunner {
             if self.is_cluster_address(address)
                 && let Err(error) = self.netlink.remove_address(index, address).await
             {
-                // Another program may have removed it. If not, its lifetime ends.
+                // Another program may have removed the address. Otherwise, the address expires with its lifetime.
                 tracing::warn!(%address, error = &error as &dyn std::error::Error, "cannot release floating address");
             }
             tracing::info!(%address, "released floating address");

@@ -165,7 +165,7 @@ pub async fn wait_until_ingress_applied(control_socket: &Path, revision: u64) ->
 pub(crate) async fn report_when_applied(mut stream: UnixStream, progress: WatchProgress, revision: u64) {
     tokio::select! {
         applied = progress.wait_until_applied(revision) => {
-            // The client may no longer wait.
+            // The write fails if the client has stopped waiting.
             let _ = stream.write_all(format!("{applied}\n").as_bytes()).await;
         }
         _ = stream.read_u8() => {}

@@ -44,7 +44,7 @@ impl AdoptedStatuses {
                 continue;
             };
             let addresses = status_addresses(ingress);
-            // A controller that is removed clears the status.
+            // An empty status is no conflict, because another controller clears the status when it is uninstalled.
             write.is_overwritten = ingress.metadata.resource_version != write.replaced_version
                 && !addresses.is_empty()
                 && addresses != write.addresses;

@@ -29,7 +29,8 @@ pub(crate) struct PodSelector {
 }
 
 impl PodSelector {
-    /// Returns the pod as which the ingress is selected. A selector that excludes one of its pods does not select it.
+    /// Returns the controller pod by whose labels this selector matches the ingress. A selector that excludes any controller
+    /// pod does not select the ingress.
     fn select_ingress(&self, ingress: &IngressPeer) -> Option<&'static ControllerPod> {
         let matches = |selector: &Self, pod: &ControllerPod| {
             let namespace_labels = ingress.namespace_labels(pod.namespace);
@@ -325,7 +326,8 @@ impl PolicyTable {
         selectors.iter().filter_map(|selector| selector.select_ingress(&self.ingress)).collect()
     }
 
-    /// Returns the elements that the ingress has in all sets. In that of all pods, it is refused instead of dropped.
+    /// Returns the elements that the ingress has in all sets. The ingress is in the set of all pods, so that its denied
+    /// connections are refused instead of dropped.
     pub(crate) fn elements_of_ingress(&self) -> Vec<SetElement> {
         let known =
             self.ingress.sources().map(|address| SetElement { set: self.all_pods, address, port: None });

@@ -111,7 +111,7 @@ impl ConnectRedirect {
             && let Err(unsent) =
                 self.changes.send(CandidateChanges { checkpoint, ..CandidateChanges::default() })
         {
-            // No map is in use.
+            // A closed channel means that no map is in use, so the checkpoint has nothing to wait for.
             unsent.0.checkpoint.mark_applied();
         }
     }

@@ -17,7 +17,7 @@ const FIELDS_OF_OTHER_COMPONENTS: [&str; 11] = [
     "/spec/allocateLoadBalancerNodePorts",
     "/spec/ipFamilies/0",
     "/spec/ipFamilyPolicy",
-    // The EndpointSlice controller.
+    // The EndpointSlice controller reads these fields.
     "/spec/selector",
     "/spec/ports/0/appProtocol",
     "/spec/ports/0/targetPort",
@@ -25,7 +25,7 @@ const FIELDS_OF_OTHER_COMPONENTS: [&str; 11] = [
     // The load balancer controller writes the status.
     "/spec/loadBalancerClass",
     "/spec/loadBalancerIP",
-    // DNS, and clients.
+    // DNS and clients read these fields.
     "/spec/externalName",
     "/status/loadBalancer/ingress/0/hostname",
 ];

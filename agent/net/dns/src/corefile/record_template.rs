@@ -62,7 +62,7 @@ impl RecordTemplate {
         }
         parts.push(TemplatePart::Text(rest.to_owned()));
         let template = Self(parts);
-        // Without groups and the type, each question gives a valid record if one does.
+        // A template without groups and the question's type is valid for all questions or none, so one sample checks it.
         let is_constant = |part: &_| {
             matches!(part, TemplatePart::Text(_) | TemplatePart::QuestionName | TemplatePart::Zone)
         };

@@ -136,7 +136,7 @@ impl Candidacy {
             _ => CandidacyPhase::Standby,
         };
         match self.phase {
-            // An agent that finds the address on the interface has asked no machine yet.
+            // The first ticks need no quorum: an agent that found the address on the interface has asked no machine yet.
             CandidacyPhase::Holding(QUORUM_TICKS..) if !neighbours.has_quorum(QUORUM_TICKS) => {
                 self.release(actions)
             }

@@ -19,7 +19,7 @@ const FAULT_DELAY: Duration = Duration::from_secs(30);
 /// A certificate expires soon when the rest of its lifetime is below the lifetime divided by this number. cert-manager
 /// renews at a third by default.
 const EXPIRY_LIFETIME_DIVISOR: i64 = 10;
-/// Limits that time for certificates that are valid for years.
+/// A certificate that is valid for years gets its warning at most this long before it expires.
 const MAX_EXPIRY_WARNING_SECONDS: i64 = 21 * 24 * 3600;
 
 /// The faults are withdrawn when this is dropped.

@@ -116,7 +116,7 @@ fn select_ingresses<'a>(all: &'a [Ingress], classes: &[Arc<IngressClass>]) -> Ve
     selected
 }
 
-/// No client manages a field that admission has set.
+/// Whether admission has set the class of an Ingress. No field manager owns `ingressClassName` in that case.
 fn has_class_from_api(ingress: &Ingress) -> bool {
     let mut fields =
         ingress.managed_fields().iter().filter_map(|entry| entry.fields_v1.as_ref()?.0.get("f:spec"));

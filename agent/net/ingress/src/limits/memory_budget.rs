@@ -20,7 +20,7 @@ pub(crate) struct ClientLimits {
     pub total_bytes: usize,
     /// How long a client can pause an upload, or leave a download unread. nginx has the same default.
     pub stall_timeout: Duration,
-    /// The same while the client is short of memory.
+    /// Replaces `stall_timeout` while the client is short of memory.
     pub shortage_stall_timeout: Duration,
     /// How long a request waits for memory.
     pub queue_timeout: Duration,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::limits::memory_budget::client_network;
 use crate::routing::filters::request_limit::{LimitRule, RequestLimit};
 
-/// These take about 1.5 MiB. With more, the clients that are closest to their full burst are forgotten.
+/// This many counters take about 1.5 MiB. With more, the clients that are closest to their full burst are forgotten.
 const MAX_RATE_COUNTERS: usize = 14_000;
 
 #[derive(Clone, PartialEq, Eq, Hash)]

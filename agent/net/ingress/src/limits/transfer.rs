@@ -195,7 +195,7 @@ impl Transfer {
             download.wake();
         }
         state.last_progress = Instant::now();
-        // The window updates of HTTP/2 have been read, but are not kept.
+        // The charge for received data is released, because the client's HTTP/2 window updates are read but not kept.
         state.settle_input();
     }
 

@@ -126,7 +126,7 @@ impl<'a> ServiceIndex<'a> {
         };
         let remaining_names =
             remaining_names.checked_sub(1).ok_or_else(|| ServiceError::ExternalNameLoop(name.clone()))?;
-        // Such a Service needs no list of ports.
+        // An ExternalName Service needs no list of ports.
         let listed_port = port.find_in(service);
         let number = match (listed_port, port) {
             (Some(ServicePort { target_port: Some(IntOrString::Int(number @ 1..)), .. }), _) => *number,

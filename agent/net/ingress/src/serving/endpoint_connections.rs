@@ -279,7 +279,8 @@ impl EndpointConnections {
     ) -> Option<Http1Connection> {
         let mut idle = self.idle.lock();
         let connections = idle.get_mut(endpoint)?;
-        // If the last one was idle for too long, all others were too. They can serve requests that are repeatable.
+        // The last connection is the newest. Connections that were idle for too long stay in the pool for repeatable
+        // requests.
         while let Some(last) = connections.pop_if(|last| last.since.elapsed() <= max_idle_time) {
             if last.connection.sender.is_ready() {
                 return Some(last.connection);

@@ -221,7 +221,7 @@ async fn ingress_route_needs_the_process_until_traefik_is_installed() {
         ("ingressclasses", class("bramble", "bramble.io/ingress")),
         ("ingressroutes", route),
     ]);
-    // The first leader is older.
+    // The first leader has an older version, which does not let nodes list IngressRoutes.
     api.set_fault("ingressroutes", Some(RequestFault::Status(403)));
     let (mut demand, _task) = watch_demand(api.client());
     let mut wait_for_ports = async |ports: &[u16]| {

@@ -266,7 +266,7 @@ impl IngressAnnotations {
         {
             let mut filter = HeadersFilter::default();
             let names = parse_list(names).filter_map(|name| name.parse::<HeaderName>().ok());
-            // Some applications have a sign-in of their own that uses these.
+            // `Authorization` and `Cookie` stay, because some applications need them for their own sign-in.
             filter.request.remove.extend(names.filter(|name| ![AUTHORIZATION, COOKIE].contains(name)));
             parsed.policy.filters.push(RequestFilter::Headers(Arc::new(filter)));
         }
@@ -362,9 +362,9 @@ impl IngressAnnotations {
         let (has_http, has_https) = (has_item(["web", "http"]), has_item(["websecure", "https"]));
         let parse_switch = || parse_bool(value).map_err(|_| AnnotationError::Unsupported);
         match name {
-            // These select the controller. The chart of GitLab sets the second one.
+            // Both annotations only select the controller. The chart of GitLab sets `provider`.
             "class" | "provider" => {}
-            // Other entry points can be ports that only some clients reach.
+            // Only the usual entry points are accepted, because others can be ports that only some clients reach.
             "router.entrypoints" | "frontend-entry-points" if has_http || has_https => {
                 self.is_http_only = !has_https;
                 partial.requires_tls |= !has_http;

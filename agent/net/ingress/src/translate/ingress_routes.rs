@@ -61,7 +61,8 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
         builder.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal });
     }
     let Some(spec) = ingress.spec.as_ref() else { return };
-    // This also applies if the paths of this Ingress are refused, because it covers other Ingresses.
+    // Client certificates are required even if this Ingress is refused, because they also protect other Ingresses of its
+    // hosts.
     add_client_certificates(builder, &object, &mut annotations);
     if annotations.refusal.is_none() {
         add_authentication(builder, &object, &mut annotations);
@@ -218,7 +219,7 @@ impl IngressTranslation<'_, '_> {
                 RoutePolicy::default(),
                 location.action,
             );
-            // The locations are sorted already.
+            // All locations get the same precedence, because they are sorted already.
             route.order.precedence = Reverse(MatchPrecedence::default());
             self.builder.add_ingress_route(hosts, &Arc::new(route), false);
         }
@@ -300,7 +301,8 @@ impl IngressTranslation<'_, '_> {
         let (mut policy, mut action) = (self.annotations.policy.clone(), None);
         if path.is_acme_challenge_regex() {
             policy = self.acme_challenge_policy();
-            // A rewrite could lead to any page of the application.
+            // A challenge path with a rewrite keeps its access rules, because the rewrite could lead to any page of the
+            // application.
             if target.is_some() {
                 policy.basic_auth = self.annotations.policy.basic_auth.clone();
                 policy.filters.clone_from(&self.annotations.policy.filters);

@@ -30,7 +30,7 @@ impl TraefikWatch {
     pub fn start(client: &ApiClient, kinds: &'static [TraefikKind]) -> (Self, BoxStream<'static, ()>) {
         let (sender, groups) = watch::channel(GroupObjects::default());
         let tasks = std::array::from_fn(|index| {
-            // This object exists while a definition of the group is installed.
+            // The APIService exists while a definition of the group is installed.
             let selector = format!("metadata.name={TRAEFIK_VERSION}.{}", MIDDLEWARE_GROUPS[index]);
             let api_service = ListWatch::new(ResourceApi::all(client.clone())).with_field_selector(&selector);
             let task = watch_group(client.clone(), api_service, kinds, index, sender.clone());

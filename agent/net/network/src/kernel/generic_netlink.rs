@@ -56,7 +56,7 @@ impl GenericNetlink {
             self.socket.recv(&mut datagram, 0)?;
             let mut rest = datagram.as_slice();
             while !rest.is_empty() {
-                // The text of the error could contain a private key.
+                // The parser's error is dropped, because its text could contain a private key.
                 let message = NetlinkMessage::<GenlMessage<F>>::deserialize(rest)
                     .map_err(|_| io::ErrorKind::InvalidData)?;
                 rest = rest.get((message.header.length as usize).next_multiple_of(4)..).unwrap_or_default();

@@ -54,7 +54,7 @@ impl ProbePod {
         let (stop_sender, stopped) = oneshot::channel::<()>();
         let (result_sender, result) = oneshot::channel();
         let (pod_network, pod_namespace) = (network.clone(), namespace.clone());
-        // If the MTU changes while the pod is attached, its link may have the old one, so the pod must count as outdated.
+        // The MTU is read before the pod is attached, so that the pod counts as outdated if the MTU changes meanwhile.
         let mtu = network.bridge.pod_mtu();
         // The task also frees the address if the caller stops waiting.
         tokio::spawn(async move {

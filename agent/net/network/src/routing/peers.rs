@@ -264,7 +264,7 @@ pub(crate) async fn apply_peers(network: &NodeNetwork, peer_set: &PeerSet) -> Re
     if peer_set.is_encrypted {
         return route_with_encryption(network, &peer_paths).await.and(result);
     }
-    // Without encryption, the earlier routes are safer than new ones without the guard.
+    // After an error, the earlier routes stay, because they are safer than new unencrypted routes without the guard.
     result?;
     network.update_client_tunnel(&peers, TunnelUnderlay { is_pod_network: false, mtu: lowest_mtu }).await;
     let route_result = route_without_encryption(network, &peer_paths).await;

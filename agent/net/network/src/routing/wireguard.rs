@@ -126,7 +126,7 @@ fn peer_changes(current: &WireGuardPeers, wanted: &WireGuardPeers) -> Vec<Wiregu
     let updates = changed_peers.map(|(key, peer)| {
         let mut attributes = vec![PublicKey(key.0)];
         attributes.extend(peer.endpoint.map(Endpoint));
-        // The kernel drops packets while it replaces the networks.
+        // Unchanged networks are not sent, because the kernel drops packets while it replaces a peer's networks.
         if current.get(key).is_none_or(|current| current.allowed_ips != peer.allowed_ips) {
             let allowed_ips = peer.allowed_ips.iter().map(encode_allowed_ip).collect();
             attributes.extend([Flags(WireguardPeerFlags::ReplaceAllowedIps), AllowedIps(allowed_ips)]);

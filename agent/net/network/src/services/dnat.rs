@@ -120,7 +120,7 @@ impl DnatState {
         let ports = match &self.requested {
             _ if has_firewall => DnatPorts::new(),
             Some(ports) => ports.clone(),
-            // Other pods may have the addresses in a saved ruleset by now.
+            // A table from a saved ruleset is removed, because its addresses may belong to other pods by now.
             None if has_table && !is_intact => DnatPorts::new(),
             None => return Ok(()),
         };

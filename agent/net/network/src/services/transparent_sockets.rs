@@ -211,7 +211,7 @@ impl TransparentSocketRules {
                 outdated_rules.push(rule);
             }
         }
-        // Open connections need a rule at every moment.
+        // New rules are added before the old rules are deleted, because open connections need a rule at every moment.
         for (mark, table) in missing_rules {
             add_mark_rule(handle, family, mark, table).await?;
         }

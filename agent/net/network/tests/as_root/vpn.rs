@@ -139,7 +139,7 @@ fn pods_reach_each_other_only_through_the_vpn() {
     assert_eq!(list_tables(), "");
 }
 
-/// IPv6 needs a higher MTU than VXLAN leaves of that of the VPN.
+/// The VPN's MTU minus the VXLAN headers is below the minimum MTU of IPv6.
 #[test]
 fn pods_keep_ipv6_on_a_narrow_vpn() {
     let lan = TestLan::new();

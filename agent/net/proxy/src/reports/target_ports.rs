@@ -33,7 +33,7 @@ const DROP_SYN_FILTER: [SockFilter; 4] = [
     SockFilter::new(0x06, 0, 0, u32::MAX), // ret -1: pass
 ];
 
-/// It has the pod's name, because a new pod can have the address of an earlier pod.
+/// Includes the pod's name, because a new pod can have the address of an earlier pod.
 type PodPort = (Box<str>, SocketAddr);
 
 /// Runs until the sender of `targets` is dropped.

@@ -144,7 +144,7 @@ impl ForwardAuth {
         remove_reserved_headers(request, |name| {
             matches_pattern(name) || targets.iter().any(|target| target == name)
         });
-        // The pattern can have characters that canonical names do not have.
+        // The pattern is also matched against the names as sent, because it can have characters that canonical names lack.
         let own_names: Vec<_> =
             request.keys().filter(|name| matches_pattern(name.as_str())).cloned().collect();
         for name in own_names {

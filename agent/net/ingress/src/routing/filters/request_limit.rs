@@ -19,6 +19,6 @@ pub(crate) enum LimitRule {
     Rate { interval: Duration, burst: u32 },
     /// The requests of a client that can be in progress, including WebSockets.
     ClientRequests(u32),
-    /// The same for all clients together.
+    /// The requests of all clients together that can be in progress.
     TotalRequests(u32),
 }

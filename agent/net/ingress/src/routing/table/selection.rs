@@ -132,7 +132,7 @@ impl Route {
         }
     }
 
-    /// Returns this route with those filters of another route before its own that `is_selected` accepts.
+    /// Returns this route with the filters of `other` that `is_selected` accepts. They precede the route's own filters.
     fn with_filters_of(
         self: &Arc<Self>,
         other: &Route,

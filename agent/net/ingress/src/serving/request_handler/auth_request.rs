@@ -91,7 +91,7 @@ impl RequestHandler {
             Some(route) => (select_backend(&route.action).ok(), &*route.policy),
             None => (auth.backend.as_ref(), &default_policy),
         };
-        // The route may be the protected one, whose application would answer with success.
+        // A route that needs authentication may lead to the protected application, whose success would admit the client.
         if policy.basic_auth.is_some() || policy.filters.iter().any(RequestFilter::is_authentication) {
             return Err(AuthFailure::ProtectedRoute);
         }

@@ -69,7 +69,7 @@ fn longer_paths_come_first() {
     let short = one_path("short", &[REGEX], SPECIFIC, "/(.*)");
     let long = one_path("long", &[], "Prefix", "/images");
     assert_eq!(find_ingress(&[&short, &long], 80, "/images/a"), "long");
-    // These are deliberate exceptions from an access rule.
+    // The paths in this list are deliberate exceptions from the access rule of `/`.
     let protected = one_path("protected", &[ALLOW_LIST], "Prefix", "/");
     for (annotations, path_type, path, request) in [
         (&[][..], "Prefix", "/hooks", "/hooks/a"),
@@ -270,7 +270,7 @@ fn priorities_order_rules_as_in_traefik() {
         rule["metadata"]["annotations"]["traefik.ingress.kubernetes.io/router.priority"] = priority.into();
         rule
     };
-    // Without a priority, the rule for `/admin/api` has 37.
+    // The default priority of the rule for `/admin/api` is 37.
     for (host, admin_priority, api_priority, expected) in [
         ("a", "1000", "", "admin"),
         ("a", "38", "", "admin"),

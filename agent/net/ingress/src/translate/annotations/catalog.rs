@@ -109,11 +109,11 @@ pub(super) fn is_harmless(dialect: AnnotationDialect, name: &str, value: &str) -
     let is_value = |expected: &str| value.eq_ignore_ascii_case(expected);
     match name {
         _ if value.is_empty() && is_listed(OPTIONAL_NAMES, name) => true,
-        // Other matchers can expose fewer paths.
+        // Ignoring a matcher that is stricter than a prefix would expose more paths.
         "router.pathmatcher" | "rule-type" | "traefik.frontend.rule.type" => {
             is_value("PathPrefix") || is_value("PathPrefixStrip")
         }
-        // Other targets can confine clients to a directory.
+        // Ignoring any other target could let clients leave the directory to which the target confines them.
         "rewrite-target" => ["", "/", "/$1", "/$2"].contains(&value),
         "scheme" => is_value("internet-facing"),
         "modsecurity-snippet" => is_value("SecRuleEngine Off"),

@@ -99,7 +99,7 @@ impl ForwardAuthAnnotations {
                     Err(variable) => format!("proxy_set_header with {variable}"),
                 },
                 ("proxy_pass_request_body", [value]) if value == "off" => continue,
-                // These can change the decision of the service.
+                // These directives cannot be ignored, because they can change the result of the authentication.
                 (name @ ("error_page" | "proxy_pass_request_headers"), _) => name.to_owned(),
                 (name, _) if is_listed(HARMLESS_DIRECTIVES, name) => continue,
                 (name, _) => name.to_owned(),

@@ -136,7 +136,7 @@ fn attach_route(
             continue;
         }
         if let Some(problem) = &state.rejection {
-            // The reason of an accepted listener says more about the route.
+            // If an accepted listener has rejected the route, that reason stays, because it says more about the route.
             if rejection.reason == "NoMatchingParent" {
                 rejection.message =
                     format!("the listener {} is not accepted: {}", listener.name, problem.message);

@@ -155,7 +155,7 @@ impl MiddlewareTranslation<'_, '_> {
                 }
                 let rule = if kind == "rateLimit" { rate_rule(settings)? } else { in_flight_rule(settings)? };
                 let Some(rule) = rule else { return Ok(()) };
-                // Traefik counts for each router.
+                // Each Ingress gets its own zone, because Traefik counts requests separately for each router.
                 let ingress = [&self.ingress.namespace, &self.ingress.name]
                     .map(|part| part.as_deref().unwrap_or_default());
                 let zone = format!("{} {name}", ingress.join("/")).into();
@@ -204,7 +204,7 @@ impl MiddlewareTranslation<'_, '_> {
                 .ok_or_else(|| SecretProblem::NoMiddlewareUsers(secret.clone()))
         });
         let users = check_users(self.builder, self.ingress, &secret.to_string(), users);
-        // Browsers save passwords by realm.
+        // The default realm is the same as in Traefik, because browsers save passwords by realm.
         let realm = if spec.realm.is_empty() { "traefik".to_owned() } else { spec.realm };
         let auth = BasicAuth { realm, users };
         Ok(RequestFilter::BasicAuth { auth, removes_credentials: spec.remove_header, user_header })

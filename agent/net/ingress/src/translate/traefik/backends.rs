@@ -58,7 +58,7 @@ struct CookieSpec {
     max_age: i64,
     secure: bool,
     same_site: Option<String>,
-    /// The cookie always has this attribute.
+    /// Ignored, because the cookie always has the attribute `HttpOnly`.
     #[serde(rename = "httpOnly")]
     _http_only: bool,
 }
@@ -188,7 +188,7 @@ impl ServiceTranslation<'_, '_> {
             if backend.protocol.is_http2() {
                 return Err(invalid("HTTP/2 with TLS needs a serversTransport with insecureSkipVerify"));
             }
-            // Connections to a host outside of the cluster can cross the internet.
+            // The certificate of an external host is verified, because the connection can cross the internet.
             Arc::make_mut(host).verifies_certificate = true;
         }
         Ok(backend)

@@ -52,7 +52,7 @@ struct TlsSpec {
     options: ReferenceSpec,
     store: ReferenceSpec,
     cert_resolver: String,
-    /// Only a certificate resolver reads these.
+    /// Ignored, because only Traefik's certificate resolvers read the domains.
     #[serde(rename = "domains")]
     _domains: Vec<Value>,
 }
@@ -223,7 +223,7 @@ fn select_entry_points(
     }
     selected.http &= spec.tls.is_none();
     if !selected.http && !selected.https {
-        // Other entry points can be ports that only some clients reach.
+        // Other entry points can be ports that only some clients reach, so their routes are not served on the usual ports.
         return Err("it needs the entry point websecure, or the entry point web and no field tls".to_owned());
     }
     if !others.is_empty() {
@@ -293,7 +293,8 @@ impl IngressRouteTranslation<'_> {
             return Vec::new();
         }
         let priority = match route["priority"].as_i64().filter(|priority| *priority != 0) {
-            // The corrected rule can be longer.
+            // A malformed rule gets the highest priority, because the intended rule can be longer and so outrank other
+            // routes.
             _ if rule.is_malformed && has_hosts => i64::MAX,
             Some(priority) => priority,
             None => text.len().try_into().unwrap_or(i64::MAX),

@@ -95,7 +95,7 @@ pub(crate) fn add_tls_settings(builder: &mut RoutingBuilder<'_>, classes: &[Arc<
         let all_options = objects.of_kind(TraefikKind::TlsOption).iter();
         options.defaults = all_options.filter(|option| option.name.name == DEFAULT_NAME).cloned().collect();
     }
-    // The default also decides about handshakes for unknown names.
+    // The empty host stands for unknown names, whose handshakes also follow the default TLSOption.
     hosts.entry(String::new()).or_default();
     for (host, users) in &hosts {
         match options.settings_of_host(builder, host, users) {

@@ -50,10 +50,10 @@ pub(super) struct HeadersSpec {
     ssl_temporary_redirect: bool,
     ssl_host: String,
     ssl_force_host: bool,
-    /// Responses that depend on the origin always say so.
+    /// Ignored, because a response that depends on the origin always has `Vary: Origin`.
     #[serde(rename = "addVaryHeader")]
     _add_vary_header: bool,
-    /// The setting `ingress.trusted_proxies` replaces these two.
+    /// The setting `ingress.trusted_proxies` replaces `hostsProxyHeaders` and `sslProxyHeaders`.
     #[serde(rename = "hostsProxyHeaders")]
     _hosts_proxy_headers: Vec<String>,
     #[serde(rename = "sslProxyHeaders")]
@@ -141,7 +141,7 @@ impl HeadersSpec {
 fn add_change(changes: &mut HeaderChanges, name: &str, value: &str) -> Result<(), MiddlewareError> {
     let invalid = || MiddlewareError::invalid(&format!("{name:?}"), "a header with printable text");
     let name: HeaderName = name.parse().map_err(|_| invalid())?;
-    // Long policies are often written as blocks of YAML.
+    // Line breaks become spaces, because long values such as a Content-Security-Policy are often YAML block scalars.
     match value.trim().replace(['\r', '\n'], " ").as_str() {
         _ if is_connection_header(name.as_str()) => {}
         "" => changes.remove.push(name),

@@ -20,7 +20,7 @@ struct LimitSpec {
     /// Seconds, or a text such as `1m`.
     period: Value,
     amount: u32,
-    /// An event says that these two have no effect.
+    /// An event says that `sourceCriterion` and `redis` have no effect.
     #[serde(rename = "sourceCriterion")]
     _source_criterion: Value,
     #[serde(rename = "redis")]

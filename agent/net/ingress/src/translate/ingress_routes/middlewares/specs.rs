@@ -123,13 +123,13 @@ pub(super) struct ForwardAuthSpec {
     pub preserve_request_method: bool,
     pub forward_body: bool,
     pub tls: AuthTlsSpec,
-    /// The setting `ingress.trusted_proxies` decides this.
+    /// Ignored, because the setting `ingress.trusted_proxies` decides whose headers are trusted.
     #[serde(rename = "trustForwardHeader")]
     _trust_forward_header: bool,
     /// The name of the user for Traefik's access log.
     #[serde(rename = "headerField")]
     _header_field: String,
-    /// These two limit buffers, and this proxy has none for bodies.
+    /// `maxBodySize` and `maxResponseBodySize` are ignored, because this proxy does not buffer bodies.
     #[serde(rename = "maxBodySize")]
     _max_body_size: i64,
     #[serde(rename = "maxResponseBodySize")]
@@ -142,7 +142,7 @@ pub(super) struct AuthTlsSpec {
     pub insecure_skip_verify: bool,
     pub ca_secret: String,
     pub cert_secret: String,
-    /// Traefik ignores it too.
+    /// Ignored, as in Traefik.
     #[serde(rename = "caOptional")]
     _ca_optional: bool,
 }
