@@ -75,7 +75,7 @@ impl BlockDevice {
             &number,
             path,
         )?;
-        // The kernel also knows RAID, LVM and the mounts of other namespaces.
+        // An exclusive open also detects use by RAID, LVM and the mounts of other namespaces.
         match rustix::fs::open(path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
             Ok(_) => Ok(device),
             Err(Errno::BUSY) => {
@@ -190,7 +190,7 @@ fn read_data_disk(root: &Path, uuid: &str) -> DiskContent {
     }
 }
 
-/// The second name is that of the marker's temporary file. e2fsck puts files that it has rescued into lost+found.
+/// `data-disk.tmp` is the marker's temporary file. `lost+found` has to be empty, because e2fsck puts rescued files there.
 fn is_formatting_leftover(entry: &fs::DirEntry) -> bool {
     let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
     (entry.file_name() == "lost+found" && is_empty()) || entry.file_name() == "data-disk.tmp"

@@ -138,7 +138,7 @@ impl DataDirectory {
     fn read_marker_below_mount(&self) -> Result<Option<DiskMarker>> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let Ok(parent) = rustix::mount::open_tree(CWD, self.parent(), flags) else {
-            // This is not permitted in some containers.
+            // Some containers do not permit `open_tree`.
             return DiskMarker::read(&self.path);
         };
         let path = Path::new(self.path.file_name().unwrap_or_default()).join(MARKER_FILE);

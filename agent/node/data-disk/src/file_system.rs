@@ -36,7 +36,7 @@ impl UnsuitableFileSystem {
 
     pub fn remedy(&self) -> &'static str {
         match self {
-            // An overlay would also lose the placeholder of a data disk.
+            // A data disk alone is no remedy, because the overlay would lose the disk's placeholder at the next boot.
             Self::Overlay(_) => {
                 "turn the overlay off (on Raspberry Pi OS with `raspi-config nonint do_overlayfs 1`) and reboot. To \
                  use the overlay again, first move the data to a USB disk with `kube-config data-disk`"

@@ -52,7 +52,7 @@ pub(crate) fn release_disk(directory: &DataDirectory) -> Result<()> {
         mount.device_number == disk.device_number && !mount.mount_point.starts_with(directory.path())
     });
     for mount in bind_mounts {
-        // The mount may have gone with an earlier one.
+        // The unmount fails if the mount was already detached together with an earlier mount of the list.
         let _ = rustix::mount::unmount(&mount.mount_point, UnmountFlags::DETACH);
     }
     sys::unmount_below(directory.path()).map_err(file_error("unmount", directory.path()))

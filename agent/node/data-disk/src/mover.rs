@@ -226,7 +226,7 @@ impl DataMove {
                 }
                 directory.create_spare()?;
                 let result = self.copy_and_verify(&directory.spare_path());
-                // The copy may have filled the card.
+                // A failed copy is deleted, because it may have filled the card.
                 result.inspect_err(|_| drop(directory.remove_spare()))
             }
             MoveStep::MarkIncomplete => {

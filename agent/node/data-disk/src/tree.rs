@@ -100,7 +100,7 @@ fn read_xattrs(path: &Path, buffer: &mut [u8]) -> io::Result<BTreeMap<Vec<u8>, V
     };
     let names = buffer[..length].to_vec();
     let mut attributes = BTreeMap::new();
-    // The policy of the target decides about SELinux labels.
+    // SELinux labels are not compared, because the policy can give the copy other labels.
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"security.selinux")
     {
         let length = rustix::fs::lgetxattr(path, name, &mut *buffer)?;

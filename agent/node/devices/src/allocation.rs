@@ -178,7 +178,7 @@ impl DeviceManager {
             own_ids.len() + free_ids.len() >= request.count
         };
         let mut table = self.table.subscribe();
-        // The assignment reports what is missing.
+        // A timeout is no error here, because the assignment reports missing devices.
         let _ = tokio::time::timeout(AVAILABILITY_TIMEOUT, table.wait_for(is_sufficient)).await;
         self.table.borrow().find_candidates(uid, request)
     }

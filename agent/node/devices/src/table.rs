@@ -80,7 +80,7 @@ impl DeviceAssignment {
 /// The devices that a container can get.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceCandidates {
-    /// Those that it had before, and then those of the pod's init containers. It gets them first.
+    /// The devices that the container had before, then the devices of the pod's init containers. They are assigned first.
     pub(crate) own_ids: Vec<String>,
     pub(crate) free_ids: Vec<String>,
 }
@@ -227,7 +227,7 @@ impl DeviceTable {
                 old.as_ref().is_some_and(|old| old.boot_id == boot_id)
                     && self.device(&request.resource, id).is_none_or(|device| device.connection != *old)
             });
-            // It was unplugged while the node was off, or before the container could start.
+            // An assigned device can have been unplugged while the node was off, or before the container could start.
             let is_served =
                 assignment.is_some() && devices().all(|(id, _)| self.device(&request.resource, id).is_some());
             let demand = requests

@@ -99,7 +99,7 @@ async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path
     let volumes = node.local_volumes.directories.clone();
     match sys::run_blocking(move || volumes.delete_volume(&name)).await {
         Ok(()) => StatusCode::OK.into_response(),
-        // The controller tries again.
+        // The controller repeats the deletion of a volume that is still in use.
         Err(error @ LocalVolumeError::InUse(_)) => {
             error_response(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
         }

@@ -115,7 +115,7 @@ impl VolumeDirectories {
 
     /// Fails if a volume's directory is missing, or the disk on which it was is not mounted.
     pub fn check_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
-        // This comes first, because the access mounts a disk that has an automount unit.
+        // The path is accessed before the mount is checked, because the access mounts a disk that has an automount unit.
         let exists = path.try_exists().map_err(file_error(path))?;
         let recorded_disk = self.read_record(path)?.filter(|disk| !disk.as_os_str().is_empty());
         if let Some(mount_point) = recorded_disk
@@ -174,7 +174,7 @@ impl VolumeDirectories {
         match self.check_directory(&path) {
             Ok(()) => self.delete_directory(&path),
             Err(LocalVolumeError::DirectoryMissing(_)) => Ok(()),
-            // The files would stay on a disk that is not mounted.
+            // The deletion has to fail while the disk is not mounted, or the volume's files would stay on that disk.
             Err(error) => Err(error),
         }
     }

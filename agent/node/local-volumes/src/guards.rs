@@ -25,9 +25,9 @@ pub(crate) struct VolumeGuards {
 /// What the step `Copy` leaves for the step `Stop`. Without it, that step only takes longer.
 pub(crate) struct MoveState {
     id: String,
-    /// On the old node.
+    /// On the old node: the copy that was sent, with the changes since then.
     pub watched: Option<(WatchedCopy, ScratchDirectory)>,
-    /// On the new node.
+    /// On the new node: the directory that was built from the copy.
     pub prebuilt: Option<(PrebuiltDirectory, ScratchDirectory)>,
 }
 

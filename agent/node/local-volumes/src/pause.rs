@@ -74,7 +74,7 @@ impl PodFreezer {
             result = cgroup.set_frozen(false).and(result);
         }
         match result {
-            // A pod has ended in the meantime.
+            // A missing cgroup means that its pod has ended in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             result => result,
         }

@@ -96,7 +96,7 @@ fn assigned_project(directory: &File) -> Option<u32> {
         .filter(|id| read_attributes(directory).is_ok_and(|file| file.project == *id))
 }
 
-/// After each mount, ext4 only counts.
+/// Turns on the enforcement of project quotas. After each mount, ext4 only counts the usage.
 fn enable_limits(directory: &File) -> io::Result<()> {
     match control_quota(directory, libc::Q_QUOTAON, 0, &mut ProjectQuota::default()) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::EBUSY)) => Ok(()),

@@ -40,9 +40,9 @@ use crate::scratch::ScratchDirectory;
 use crate::storage::COPIES_DIR;
 use crate::volumes::LocalVolumes;
 
-/// One long copy then does not delay all others. Moves do not count.
+/// Copies run in parallel, so that one long copy does not delay all others. Moves do not count towards the limit.
 const MAX_PARALLEL_COPIES: usize = 2;
-/// Also the delay of the first copy, in which the first pod creates the directory.
+/// The first copy also waits this long, so that the first pod has time to create the directory.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(3);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Fewer failures in a row are normal while a node restarts.

@@ -221,7 +221,7 @@ impl VolumeStorage for VolumeFiles<'_> {
     }
 
     fn prepare_directory(&self) -> Result<Option<String>, LocalVolumeError> {
-        // Each attempt checks the copy again.
+        // A prepared directory is only valid for one transfer, so that each new transfer checks the copy again.
         let id = format!("transfer {:?}", self.volume.transfer.as_ref().map_or("", |transfer| &transfer.id));
         let mut lines = self.read_preparation()?;
         if lines.first() != Some(&id) || !self.path_next_to_copy("restored").exists() {

@@ -116,7 +116,7 @@ pub struct Mount {
     /// Whether `read_only` also applies to file systems that are mounted below the volume.
     #[serde(default)]
     pub recursive_read_only: bool,
-    /// They apply in addition to those of the node's mount.
+    /// These restrictions apply in addition to the restrictions of the node's mount.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restrictions: Vec<MountRestriction>,
     #[serde(default)]

@@ -26,7 +26,8 @@ const LIMITING_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 pub(crate) const CPU_PERIOD_MICROSECONDS: i64 = 100_000;
 /// Written together with the memory limit of a container or pod: disables swap.
 pub(crate) const V2_SWAP_SETTING: (&str, &str) = ("memory.swap.max", "0");
-/// The same for cgroup v1, where new cgroups inherit it. The kernel ignores it when the whole machine is out of memory.
+/// Disables swap on cgroup v1, where new cgroups inherit the setting. The kernel ignores it when the whole machine is out of
+/// memory.
 const V1_SWAP_SETTING: (&str, &str) = ("memory.swappiness", "0");
 /// Written together with the memory limit of a container: makes the OOM killer end the whole container, because
 /// it is of no use without some of its processes.

@@ -187,7 +187,7 @@ impl<'a> PendingCopy<'a> {
 
     /// Returns when a reply is due that ends the transfer.
     fn serve_requests(&mut self, origin: CopyOrigin, channel: &mut CopyChannel) -> Result<()> {
-        // The sender reads nothing until its next request with a reply.
+        // A write error is kept until the next request that has a reply, because the sender reads nothing before then.
         let mut write_result = Ok(());
         loop {
             let request = channel.read_request()?;
@@ -283,7 +283,7 @@ impl<'a> PendingCopy<'a> {
         if !self.needs_commit(&origin, root) {
             return Ok(());
         }
-        // Many small copies would fill the disk too.
+        // Even a small transfer checks the free space, because many small transfers would fill the disk too.
         if self.content.has_written() {
             self.check_free_space()?;
         }

@@ -344,7 +344,7 @@ fn remove_xattrs(path: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn set_metadata(path: &Path, inode: &Inode) -> io::Result<()> {
-    // This clears the setuid bit and the capabilities, so it comes first.
+    // The owner is set first, because `lchown` clears the setuid bit and the capabilities.
     std::os::unix::fs::lchown(path, Some(inode.uid), Some(inode.gid))?;
     remove_xattrs(path)?;
     for xattr in &inode.xattrs {

@@ -61,7 +61,7 @@ impl DirectorySnapshot {
         {
             return Err(store.damaged());
         }
-        // The reader would otherwise take each file for a hard link.
+        // The tree shares its files with the store. If the store stayed, the reader would take each file for a hard link.
         store.delete()?;
         for part in &resting_parts {
             if !create_mount_point(&tree, part).map_err(file_error("prepare", &tree))? {

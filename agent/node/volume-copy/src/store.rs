@@ -211,7 +211,7 @@ impl CopyStore {
         sys::remove_tree(&path).map_err(file_error("delete", &path))
     }
 
-    /// One call is much faster than one for each file.
+    /// One `syncfs` is much faster than an `fsync` for each file.
     pub(crate) fn sync_file_system(&self) -> Result<()> {
         let directory = File::open(&self.path).map_err(file_error("open", &self.path))?;
         rustix::fs::syncfs(directory).map_err(file_error("write", &self.path))

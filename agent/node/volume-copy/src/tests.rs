@@ -260,7 +260,7 @@ fn random_changes_arrive_and_interrupted_transfers_change_nothing() {
             });
             let file = || File::options().write(true).create(true).truncate(false).open(&path);
             let offset = random.random_range(0..200_000);
-            // Many of these fail, because the path has another type.
+            // Errors are ignored, because a random path often has the wrong file type for the operation.
             let _ = match random.random_range(0..8) {
                 0 => fs::create_dir(&path),
                 1 => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)),

@@ -149,7 +149,7 @@ impl TreeEntry {
             return Ok(None);
         }
         let device = |status: &Statx| (status.stx_dev_major, status.stx_dev_minor);
-        // Its inode numbers would repeat those of other files.
+        // The inode numbers of a subvolume would collide with the numbers of other files.
         if file_type(&status) == FileType::Directory && device(&status) != device(&self.status) {
             return Err(io::Error::other(format!("{name:?} is a subvolume, which is not supported")));
         }
@@ -162,14 +162,14 @@ impl TreeEntry {
 
     pub(crate) fn read_xattrs(&self) -> io::Result<Vec<ExtendedAttribute>> {
         let path = self.handle_path();
-        // Most files have none, and need no buffer.
+        // Most files have no extended attributes, and need no buffer.
         if matches!(rustix::fs::listxattr(&path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
             return Ok(Vec::new());
         }
         let mut buffer = vec![0u8; MAX_XATTR_BYTES];
         let length = rustix::fs::listxattr(&path, &mut buffer[..])?;
         let (names, mut xattrs) = (buffer[..length].to_vec(), Vec::new());
-        // The policy of the other node decides about SELinux labels.
+        // SELinux labels are not copied, because the policy of the receiving node sets them.
         for name in
             names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"security.selinux")
         {

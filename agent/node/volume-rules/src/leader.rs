@@ -116,7 +116,7 @@ fn plan_move(
     if let Some(other) = other_transfers.clone().find(|other| other.node != request.node) {
         return refuse(format!("another volume of its pods is moving to {}", other.node));
     }
-    // That transfer adds this volume, or it ends first.
+    // The request waits while another volume's transfer runs. That transfer either adds this volume or ends first.
     if other_transfers.clone().any(|other| !other.volumes.is_empty()) {
         return None;
     }
@@ -155,7 +155,7 @@ fn follow_first_volume(
         return None;
     }
     Some(if let Some(activation) = volume.own_activation() {
-        // The volume belongs to the new node, so it continues alone.
+        // The volume already belongs to the new node, so its activation continues without the other volumes.
         VolumeChange::set_transfer(volume, activation)
     } else {
         let reason = (!transfer.step.is_committed()).then(|| "the transfer was cancelled".to_owned());
@@ -228,7 +228,8 @@ fn lead_transfer(
         TransferStep::Activate if cluster.has_pods_elsewhere(&names, &transfer.node, false) => {
             return LeaderAction::DeletePods;
         }
-        // The volumes belong to the new node, so only a recovery ends this step early.
+        // A late activation is reported but not cancelled, because the volumes already belong to the new node. Only a
+        // recovery ends this step early.
         TransferStep::Activate if lateness.is_some() && volume.transfer_error.is_none() => {
             return LeaderAction::write(VolumeChange { error: lateness, ..request.keep_step() });
         }
@@ -326,7 +327,7 @@ impl StepRequest {
     fn handle_failure(&self, reason: String) -> Option<VolumeChange> {
         match (self.transfer.step, self.transfer.kind) {
             (TransferStep::Release, _) => Some(self.keep_old_directory(&reason)),
-            // These steps are repeated, and the node delays its next attempt.
+            // A failed activation or automatic recovery keeps its step and is repeated. The node delays its next attempt.
             (TransferStep::Activate, _) | (_, TransferKind::AutomaticRecovery) => {
                 let error = Some(reason);
                 (self.volume.transfer_error != error).then(|| VolumeChange { error, ..self.keep_step() })

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use resources::values::time::parse_go_duration;
 
-/// Of a claim, and of its volume.
+/// The time between two copies. Both a claim and its volume can have this annotation.
 pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
-/// Of a claim, and of its volume.
+/// The node that keeps the copy. Both a claim and its volume can have this annotation.
 pub const COPY_NODE_ANNOTATION: &str = "bramble.io/copy-node";
 pub const RECOVER_AFTER_ANNOTATION: &str = "bramble.io/recover-after";
 pub const ENFORCE_SIZE_ANNOTATION: &str = "bramble.io/enforce-size";

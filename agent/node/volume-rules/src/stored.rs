@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::DataHistory;
 
-/// A node writes to its card this often that an unchanged copy is still current.
+/// How often a node records on its card that an unchanged copy is still current.
 pub const CONFIRMATION_RECORD_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Data of a volume on a node. `GET /volumes` returns all of it, with sizes if the query has `usage=true`, and with

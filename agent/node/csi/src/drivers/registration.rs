@@ -150,7 +150,7 @@ fn validate_plugin(info: &PluginInfo) -> Result<(), RegistrationError> {
     if info.kind != "CSIPlugin" {
         return Err(RegistrationError::UnsupportedType(info.kind.clone()));
     }
-    // The name becomes that of a directory.
+    // The driver's name has to be validated, because it becomes the name of a directory.
     let name = info.name.to_ascii_lowercase();
     if name.len() > MAX_DRIVER_NAME_LENGTH
         || !resources::validation::names::validate_dns_subdomain(&name).is_empty()

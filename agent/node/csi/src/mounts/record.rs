@@ -55,7 +55,7 @@ pub fn force_unmount_all(root: &Path) -> Vec<CsiError> {
 }
 
 fn create_directory(path: &Path) -> Result<(), CsiError> {
-    // A driver may have mounted it, and an access would block while the server is down.
+    // A driver may have mounted a share at this path, and an access would block while the server is down.
     if sys::is_mount_point(path).map_err(file_error("examine", path))? {
         return Ok(());
     }
@@ -160,7 +160,7 @@ impl MountRecord {
         for file in [path.with_extension("tmp"), path] {
             ignore_missing(fs::remove_file(&file)).map_err(file_error("remove", &file))?;
         }
-        // These fail while other mounts need the directories. Those that all volumes share stay.
+        // The removal stops at a directory that other mounts still need. The directories that all volumes share stay.
         let pod_directory = self.pod_uid().map(|uid| root.join(PODS_DIRECTORY).join(uid));
         let own_directory = pod_directory.as_deref().unwrap_or(&directory);
         let _ = directory

@@ -38,7 +38,7 @@ impl CsiManager {
         let confirmation = nodes.any(|node| std::future::ready(is_attached_and_in_use(&node, &unique_name)));
         let is_confirmed = tokio::time::timeout(ATTACHMENT_TIMEOUT, confirmation).await == Ok(true);
         let attachment = match ResourceApi::<VolumeAttachment>::all(self.client.clone()).get(name).await {
-            // A node may not read an attachment that does not exist.
+            // The API answers 403 if a node reads an attachment that does not exist.
             Err(error) if matches!(error.status_code(), Some(403 | 404)) => {
                 return Err(CsiError::NotAttached("it may still be attached to another node".to_owned()));
             }

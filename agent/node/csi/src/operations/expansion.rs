@@ -99,7 +99,7 @@ impl CsiManager {
         if is_waiting_for_node(claim) && new_claim != *claim {
             let api = ResourceApi::namespaced(self.client.clone(), &claim.namespace().unwrap_or_default());
             match api.replace_status(&claim.name_any(), &new_claim).await {
-                // The watch delivers the newer version, and the expansion is repeated if that needs it.
+                // After a conflict, the watch delivers the newer claim, and the expansion is repeated if that claim needs it.
                 Err(error) if error.status_code() == Some(409) => {}
                 update => drop(update.map_err(api_error("update the status of the claim"))?),
             }

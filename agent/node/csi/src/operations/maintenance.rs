@@ -166,7 +166,7 @@ impl CsiManager {
             if let Some(mount) = table.0.get_mut(&id).and_then(|entry| entry.mounts.get_mut(&uid)) {
                 mount.usage = usage;
             }
-            // No task waits for statistics.
+            // The table's receivers are not notified, because no task waits for statistics.
             false
         });
     }

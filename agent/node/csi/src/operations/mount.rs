@@ -94,7 +94,7 @@ impl CsiManager {
             let current_lock = || Some(self.table.borrow().0.get(id)?.lock.clone());
             let lock = current_lock()?;
             let guard = lock.clone().lock_owned().await;
-            // The entry may have been removed and created again.
+            // During the wait, the volume's entry may have been removed and created again with another lock.
             if Arc::ptr_eq(&lock, &current_lock()?) {
                 return Some(guard);
             }

@@ -26,7 +26,7 @@ impl CsiManager {
         join_all(ids.iter().map(|id| self.release_volume(id, Some(uid)))).await.into_iter().collect()
     }
 
-    /// Does the same in the background, for a pod that has no worker. Its driver may not run yet.
+    /// Unmounts the volumes of a pod without a worker in the background, because their driver may not run yet.
     pub fn unmount_orphaned_pod(&self, uid: &str) {
         self.orphaned_pods.send_modify(|uids| uids.extend([uid.to_owned()]));
     }

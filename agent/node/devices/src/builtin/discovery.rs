@@ -58,7 +58,7 @@ pub(crate) fn find_builtin_devices(
                 );
             }
         }
-        // Sound cards have a file `media`, too.
+        // Only a `video` file identifies a camera, because sound cards have a `media` file too.
         if settings.kinds.contains(&BuiltinDeviceKind::Camera)
             && !device.files_named(&CAMERA_PREFIXES[..1]).is_empty()
         {

@@ -267,7 +267,7 @@ async fn prepare_container(
         mounter.mount_for_added_container(&job.container).boxed().await?;
     }
     report_ignored_mount_options(job).await;
-    // A restart must not depend on the API.
+    // Only the first start checks the RuntimeClass, because a restart must not depend on the API.
     if job.attempt == 0 {
         security::check_runtime_class(&job.node.client, &job.pod).await?;
     }

@@ -14,7 +14,7 @@ use crate::node::local_node::LocalNode;
 use crate::state_machine::types::{KubernetesEvent, PodFailure};
 
 const RESTART_DELAY: Duration = Duration::from_secs(30);
-/// A device that is slow to appear at a boot does not cost its pod.
+/// How long a device may be missing before its pod is ended, because a device can be slow to appear at boot.
 const UNPLUGGED_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const UNPLUGGED_REASON: &str = "DeviceUnplugged";
 
@@ -68,7 +68,7 @@ async fn follow_unplugged_devices(node: &LocalNode) {
         handled_pods.retain(|uid, _| unplugged.contains_key(uid));
         unplugged.retain(|uid, _| !handled_pods.contains_key(uid));
         if unplugged.is_empty() {
-            // These cannot fail, because `node` holds the senders.
+            // The two waits cannot fail, because `node` holds the senders.
             tokio::select! {
                 _ = device_changes.changed() => {}
                 _ = pod_changes.changed() => {}

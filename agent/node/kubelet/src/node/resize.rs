@@ -112,7 +112,7 @@ pub fn reserve_for_earlier_resizes(
     for (other, allocated) in others {
         let used_by_rest = subtract_requests(used, allocated);
         if check_resize_fits(other.requests, allocated, used_by_rest, capacity).is_ok() {
-            // What the other pod gives up is only free after its resize.
+            // The larger request counts, because what the other pod gives up is only free after its resize.
             used = add_requests(used_by_rest, [0, 1].map(|i: usize| other.requests[i].max(allocated[i])));
         }
     }

@@ -32,7 +32,6 @@ const POD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long CSI drivers may take to unmount, in addition to the time of the pods.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The shutdown of this node's machine.
 pub struct NodeShutdown<'a> {
     /// `None` if the node's services do not run. Containers then get their stop signal, but no preStop hook.
     pub kubelet: Option<&'a Kubelet>,

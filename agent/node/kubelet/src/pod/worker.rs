@@ -211,7 +211,7 @@ impl PodWorker {
         if self.has_volume(volumes::may_be_csi_volume) {
             self.spawn(sync::maintain_csi_volumes(self.node.clone(), self.pod.clone()));
         }
-        // An older agent may have mounted the volumes.
+        // An older agent may have mounted the volumes without exposing them.
         if self.state_machine.volume_mount.is_done() {
             self.expose_volumes_in_background();
         }

@@ -400,7 +400,7 @@ impl ContainerState {
         }
         let mut old_resources = self.applied_resources.clone();
         if self.has_unknown_pod_resources {
-            // They have probably not changed, and an upgrade of the agent must not restart containers.
+            // Unknown pod-level resources count as unchanged, because an upgrade of the agent must not restart containers.
             old_resources =
                 old_resources.with_pod_resources(Some(&self.settings.resources.to_pod_requirements()));
         }

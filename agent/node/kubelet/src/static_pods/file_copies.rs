@@ -34,7 +34,7 @@ impl PodFileCopies {
             return Ok(());
         }
         fs::create_dir_all(&self.0)?;
-        // The environment of a pod can contain passwords.
+        // Only root may read the copy, because the environment of a pod can contain passwords.
         Ok(FileReplacement::new(&path, &self.0.join(TEMPORARY_FILE))
             .with_mode(0o600)
             .write(text.as_bytes())?)

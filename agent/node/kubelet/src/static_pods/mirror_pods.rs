@@ -100,7 +100,7 @@ impl MirrorPodWriter {
         keep_times(&mut status, Some(writer.stored_status()));
         match writer.sync(&mirror_pod, &status).await? {
             StatusSyncOutcome::RepairAt(time) => Ok(Some(time)),
-            // The watch will report a deletion.
+            // A deleted mirror pod needs no retry, because the watch will report the deletion.
             StatusSyncOutcome::UpToDate | StatusSyncOutcome::PodDeleted => Ok(None),
         }
     }

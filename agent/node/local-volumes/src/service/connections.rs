@@ -124,7 +124,7 @@ impl VolumeCopyService {
         let _lock = files.guards.transfer.lock();
         volumes.directories.check_directory(&path)?;
         let history = volumes.with_keeper(volume, &path, |keeper| keeper.begin_copy(volume, is_last))?;
-        // The directory has a new history, so an earlier move can no longer delete it.
+        // The versions from an earlier move are obsolete: that move can no longer delete a directory with a new history.
         files.discard_sent_versions()?;
         let origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
         let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
@@ -167,7 +167,7 @@ impl VolumeCopyService {
         let connections = futures::stream::poll_fn(|context| connections.poll_recv(context));
         let serve = async |PeerConnection { node, stream }| {
             if let Err(error) = self.serve_peer(node.clone(), stream).await {
-                // The other node reports it.
+                // The requesting node reports the error, so this node needs no warning.
                 tracing::debug!(node, error = format_error_chain(&error), "cannot serve request for volume");
             }
         };
@@ -198,7 +198,7 @@ impl VolumeCopyService {
             service.answer_peer(request, &volume, &path, &mut channel)
         };
         let result = run_in_background(serve).await;
-        // The relay still has the last reply.
+        // The relay needs time to send the last reply to the peer.
         let _ = tokio::time::timeout(Duration::from_secs(30), relay).await;
         result
     }

@@ -131,7 +131,7 @@ impl VolumeCopyService {
                 tokio::time::sleep(REPAIR_CHECK_INTERVAL).await;
             } else {
                 reporter = None;
-                // The service owns the sender.
+                // The wait cannot fail, because the service owns the sender.
                 let _ = found_damage.changed().await;
             }
         }

@@ -39,7 +39,7 @@ impl VolumeCopyService {
         name: String,
         request: VolumeTransfer,
     ) -> Result<StepReport, LocalVolumeError> {
-        // Such a leader would move one volume at a time, and would not have the copy checked.
+        // An older leader lists no volumes. It would move one volume at a time, and would not have the copy checked.
         if request.volumes.is_empty() && !request.step.is_committed() {
             return Err(LocalVolumeError::LeaderTooOld);
         }
@@ -56,7 +56,8 @@ impl VolumeCopyService {
                 self.volumes.guards(&name).begin_move(&transfer.id);
                 for purpose in [CopyPurpose::Move, CopyPurpose::Repair] {
                     match self.send_volume(&volume, new_node, purpose).await {
-                        // The next step needs no pause.
+                        // Too many changes for a pause do not fail the move, because the next step copies after the pods have
+                        // stopped.
                         Ok(_) | Err(LocalVolumeError::Copy(CopyError::TooManyChanges)) => {}
                         Err(error) => return Err(error),
                     }

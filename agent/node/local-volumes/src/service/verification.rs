@@ -18,7 +18,7 @@ use super::{VolumeCopyService, run_in_background};
 use crate::error::LocalVolumeError;
 
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Also the delay after a boot, when pods need the card.
+/// The pause before each search for copies to verify. The first search waits too, because pods need the card after a boot.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The body is an ID. The volume's node repairs the copy, and any other node reads back its own copy.

@@ -26,7 +26,7 @@ struct TestNode {
     directory: PathBuf,
 }
 
-/// Its transfer continues with the node's copy.
+/// Returns a volume whose transfer continues with the node's copy.
 fn volume(epoch: u64) -> LocalVolume {
     let (name, placement) = ("pvc-1".to_owned(), VolumePlacement { node: String::new(), epoch });
     let part = TransferredVolume { name: name.clone(), epoch, ..TransferredVolume::default() };

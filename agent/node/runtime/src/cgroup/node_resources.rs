@@ -63,7 +63,7 @@ impl NodeResources {
     /// below it that contains all pods.
     pub fn read(cgroup_root: &str, pods_cgroup: &str) -> NodeResources {
         let hierarchy = CgroupHierarchy::detect().ok();
-        // This comes first, because the cgroup's owner kills its processes just when memory is scarce.
+        // The background cgroup is read first, because its owner kills its processes just when memory is scarce.
         let background = hierarchy
             .as_ref()
             .and_then(|h| h.memory_limit(&join_cgroup_path(cgroup_root, BACKGROUND_CGROUP)));

@@ -44,7 +44,7 @@ pub(crate) fn allocate_ids(sandbox_dir: &Path) -> io::Result<u32> {
     lock.lock()?;
     let used_ids: Vec<u32> =
         fs::read_dir(parent)?.flatten().filter_map(|entry| read_first_id(&entry.path())).collect();
-    // Some programs store IDs in signed integers.
+    // The IDs stay below 2^31, because some programs store them in signed integers.
     let mut ids = (FIRST_POD_ID..i32::MAX.cast_unsigned()).step_by(IDS_PER_POD as usize);
     let first_id =
         ids.find(|id| !used_ids.contains(id)).ok_or_else(|| io::Error::other("all user IDs are in use"))?;

@@ -20,7 +20,7 @@ use crate::helper::bind_mounts::{self, ContainerFileSystem};
 use crate::helper::{dev_mounts, id_mapped_mounts};
 
 pub(crate) fn mount_rootfs(bundle: &ContainerBundle, job: &ShimJob, allow_devices: bool) -> io::Result<()> {
-    // Each directory costs two writes of a block.
+    // The empty layer is only created if it is needed, because each directory costs two block writes.
     let empty_layer = (job.layers.is_empty() || !job.mounted.is_empty()).then_some("empty");
     for name in ["upper", "work", "rootfs"].into_iter().chain(empty_layer) {
         match fs::create_dir(bundle.join(name)) {

@@ -18,7 +18,7 @@ use crate::api::{ContainerSpec, Mount, UserNamespace};
 use crate::container::process_start_error::{ProcessStartError, failed_step};
 use crate::helper::bind_mounts::{attach_mount_tree, clone_mount_tree, create_mount_point};
 
-/// On the host, its directories stay empty.
+/// Has the mount points that all users can reach. They stay empty on the host, because only the shim sees the mounts.
 const PUBLIC_DIRECTORY: &str = "/run/bramble-user-namespaces";
 /// From linux/mount.h.
 const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
@@ -107,7 +107,7 @@ fn expose_mount(mount: &Mount, path: &Path, namespace: Option<&UserNamespace>) -
     if let Some(namespace) = namespace.filter(|_| !is_device) {
         map_ids(&tree, namespace, AT_RECURSIVE)?;
     }
-    // The pod's root user could undo this if its own process did it.
+    // The mount becomes read-only here. If the pod's own process set the flag, the pod's root user could clear it.
     if mount.read_only {
         let attributes = MountAttr { attr_set: MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
         set_mount_attributes(&tree, &attributes, if mount.recursive_read_only { AT_RECURSIVE } else { 0 })?;

@@ -17,7 +17,7 @@ use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
 
 /// Changes within one tick of the kernel's clock have the same ctime.
 pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(30);
-/// The same on a file system without fractions of seconds.
+/// The resolution of the ctime on a file system without fractions of seconds.
 const COARSE_CLOCK_TICK: Duration = Duration::from_secs(2);
 /// A file that has changed within this time is likely to change again.
 const RECENT_CHANGE: Duration = Duration::from_secs(60);

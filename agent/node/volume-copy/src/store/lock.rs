@@ -5,11 +5,11 @@ use std::fs::{File, TryLockError};
 use super::CopyStore;
 use crate::error::{CopyError, Result, file_error};
 
-/// Also ends with its process.
+/// The lock is released when this value is dropped, or when its process ends.
 pub struct CopyLock(File);
 
 impl Drop for CopyLock {
-    /// A child process has the same file open until it has started its program.
+    /// Closing the file may not release the lock: a child process has the same file open until it has started its program.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }

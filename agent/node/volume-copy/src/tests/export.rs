@@ -43,7 +43,7 @@ fn archive_keeps_names_links_holes_and_attributes() {
     fs::write(&file, random_bytes(20_000, 1)).unwrap();
     fs::write(fixture.source.join(OsStr::from_bytes(b"\xfe")), "").unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o4750)).unwrap();
-    // Only root can do this.
+    // Only root can change the owner, and the test also runs without root.
     let _ = std::os::unix::fs::chown(&directory, Some(3_000_000_000), Some(7));
     let has_xattr = rustix::fs::setxattr(&file, &b"user.a=%3D\xff"[..], b"\0\n", XattrFlags::empty()).is_ok();
     File::open(&file).unwrap().set_modified(std::time::UNIX_EPOCH - Duration::from_millis(1250)).unwrap();

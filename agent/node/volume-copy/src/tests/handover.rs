@@ -91,7 +91,7 @@ impl Fixture {
         let (number, no_follow) = (random.random_range(1..20_000), rustix::fs::AtFlags::SYMLINK_NOFOLLOW);
         let time = rustix::fs::Timespec { tv_sec: number as i64, tv_nsec: 0 };
         let times = rustix::fs::Timestamps { last_access: time, last_modification: time };
-        // Many of these fail, because the path has another type.
+        // Errors are ignored, because a random path often has the wrong file type for the operation.
         let _ = match random.random_range(0..14) {
             0..3 => fs::create_dir_all(&path),
             3 | 4 => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)),

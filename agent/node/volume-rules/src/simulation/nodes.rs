@@ -298,7 +298,7 @@ impl Simulation {
     /// Invariant 1 for moves. The activated directory is the volume from now on.
     fn check_activation(&mut self, index: usize, volume: &LocalVolume, transfer: &VolumeTransfer) {
         let disk = &self.nodes[node_index(&transfer.node)].disks[index];
-        // The write of the record decides, also if the power fails after it.
+        // A directory counts as activated once its record is written, even if the power fails right afterwards.
         let is_new = |(record, _): &&(DirectoryRecord, u64)| record.history.epoch() == volume.placement.epoch;
         let record = disk.record.as_ref().filter(is_new).filter(|_| transfer.cluster == self.cluster_name());
         let Some((record, _)) = record else { return };

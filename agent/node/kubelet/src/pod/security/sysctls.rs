@@ -20,7 +20,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
 ];
 const IPC_SYSCTLS: [&str; 4] = ["kernel.shm*", "kernel.msg*", "kernel.sem", "fs.mqueue.*"];
 const NETWORK_SYSCTLS: &str = "net.*";
-/// Upstream allows none by default. VPN servers and routers in pods need these.
+/// Upstream allows no unsafe sysctls by default, but VPN servers and routers in pods need the network sysctls.
 pub const DEFAULT_ALLOWED_UNSAFE_SYSCTLS: [&str; 1] = [NETWORK_SYSCTLS];
 
 #[derive(Debug, thiserror::Error)]

@@ -129,7 +129,7 @@ pub(in crate::server) async fn serve_cadvisor_metrics(State(node): State<Arc<Loc
             CgroupStats { processes: None, oom_kills: None, ..stats },
         ));
     }
-    // A node with 100 pods has thousands of samples.
+    // The text is built on a blocking thread, because a node with 100 pods has thousands of samples.
     let append_all = move || {
         append_cgroup_metrics(&mut text, &cgroups);
         append_disk_metrics(&mut text, &cgroups);
@@ -161,7 +161,7 @@ fn list_cgroup_series(node: NodeStats) -> Vec<CgroupSeries> {
                 ));
             }
         }
-        // The two cgroup versions differ in whether a parent counts the OOM kills of its children.
+        // A pod reports no OOM kills, because cgroup v1 and v2 differ in whether a parent counts the kills of its children.
         let stats = CgroupStats { oom_kills: None, ..pod.cgroup };
         let pod_series = CgroupSeries::new(&pod.cgroup_path, Some(&pod.pod), None, stats);
         series.push(CgroupSeries { interfaces: pod.interfaces, ..pod_series });

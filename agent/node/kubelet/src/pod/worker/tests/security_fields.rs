@@ -28,10 +28,10 @@ const EXAMINED_TYPES: [(&str, &str); 8] = [
 
 /// Fields without a sample, by the reason.
 const OTHER_FIELDS: [(&str, &str); 12] = [
-    // Their own fields are examined.
+    // The fields inside these objects are examined separately.
     (POD, "containers initContainers ephemeralContainers securityContext volumes"),
     (CONTAINER, "securityContext volumeMounts"),
-    // The API server's admission plugins and the scheduler act on them.
+    // The API server's admission plugins and the scheduler act on these fields.
     (
         POD,
         "automountServiceAccountToken serviceAccount serviceAccountName affinity nodeName nodeSelector tolerations \
@@ -46,7 +46,7 @@ const OTHER_FIELDS: [(&str, &str); 12] = [
         "name configMap csi downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret",
     ),
     (PROJECTION, "configMap downwardAPI secret serviceAccountToken"),
-    // They do not restrict what a container can do on Linux.
+    // These fields do not restrict what a container can do on Linux.
     (
         POD,
         "dnsConfig dnsPolicy enableServiceLinks hostAliases hostname hostnameOverride readinessGates resourceClaims \
