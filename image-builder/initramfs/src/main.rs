@@ -1,6 +1,6 @@
 //! `/init` of the initramfs: finds the card, selects the slot, mounts its root, and starts systemd.
 //!
-//! The boot state (crate `slots`) determines whether the slot that the firmware booted continues. Systemd
+//! The boot state (crate `boot-slots`) determines whether the slot that the firmware booted continues. Systemd
 //! then finds the slot's squashfs at `/`, the data partition at `/data` (checked, and grown to the size of
 //! the card), an overlay at `/etc`, the data partition's directories at `/var`, `/root`, `/home`, `/srv`,
 //! `/mnt`, `/media` and `/opt`, and the boot partition read-only at `/boot`.

@@ -68,7 +68,7 @@ fn end_failed_trial(disk: &BootDisk, good: Slot, reason: &str) {
     let message = format!("the update in slot {} failed: {reason}; returning to slot {good}", good.other());
     log_error(&message);
     report_rollback(&message);
-    // This removes `tryboot.txt`.
+    // Selecting the good slot also removes `tryboot.txt`.
     try_select_slot(disk, good);
 }
 

@@ -213,7 +213,7 @@ impl PackageLock {
     /// Returns the address of a package in the suite's archive of old versions, if the suite has one.
     pub fn fallback_url(&self, suite: &DebianSuite, deb: &LockedDeb) -> Option<String> {
         let pattern = suite.fallback.as_ref()?.get_ref();
-        // That archive has only Debian's packages, not those of a source with its own key.
+        // The archive of old versions has only Debian's packages, and none from a source with its own key.
         if suite.sources.iter().any(|source| *source.uri.get_ref() == deb.uri && source.has_own_key()) {
             return None;
         }

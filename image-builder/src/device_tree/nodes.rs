@@ -21,7 +21,6 @@ const REFERENCE_LISTS: [(&str, &str); 11] = [
 /// Properties whose cells are all references.
 const PLAIN_REFERENCES: [&str; 3] = ["firmware", "interrupt-parent", "mmc-pwrseq"];
 
-/// A node of a device tree.
 #[derive(Debug)]
 pub struct DeviceNode {
     /// The path of the root is empty.

@@ -200,7 +200,7 @@ fn config_txt_lines(
 ) -> Vec<String> {
     let kernel = board.board.kernel_aliases.first().map_or(KERNEL_FILE, String::as_str);
     let mut lines = vec![format!("kernel={kernel}"), format!("initramfs {INITRAMFS_FILE}")];
-    // These come first, because a later line can be a filter such as `[pi4]`.
+    // The overlays come first, because a later line can be a filter such as `[pi4]`.
     let enabled_overlays = overlays.iter().filter(|overlay| overlay.config.enabled);
     lines.extend(enabled_overlays.map(|overlay| format!("dtoverlay={}", overlay.config.name.get_ref())));
     let settings = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));

@@ -107,7 +107,7 @@ pub(super) fn validate_overlay_name(name: &str) -> Result<&str, InvalidValueErro
 }
 
 pub(super) fn validate_layer(document: &TomlDocument, layer: &LayerConfig) -> Result<(), SchemaError> {
-    // The source could otherwise replace every package of the image.
+    // A source without a list of packages could replace every package of the image.
     if let Some(source) = layer.sources.iter().find(|source| source.packages.is_empty()) {
         let message = "a layer's source needs `packages`, the list of the packages that may come from it";
         return Err(document.error(source.uri.span(), message));

@@ -53,7 +53,7 @@ pub struct NodeSettings {
     pub timezone: Option<String>,
     /// Whether the screen and the serial line have a root shell.
     pub console: Option<bool>,
-    /// The floating address of the cluster, unless that already has one.
+    /// The floating address of the cluster. It is ignored if the cluster already has such an address.
     pub cluster_address: Option<std::net::IpAddr>,
     /// The address or path of the update index that the node checks.
     pub update_index: Option<String>,

@@ -250,7 +250,7 @@ impl UpgradeAttempt<'_> {
             return Ok(location.to_owned());
         }
         if name == self.upgrade.local_node {
-            // The agent has another working directory.
+            // The path has to be absolute, because the agent has another working directory than this process.
             return Ok(std::path::absolute(location)?.display().to_string());
         }
         let local_node = nodes.iter().find(|node| node.name_any() == self.upgrade.local_node);

@@ -183,7 +183,7 @@ fn read_logins(config: &mut YamlMapping, values: &mut ImagerValues, unused_keys:
 
 /// Describes a setting that limits access to the whole machine, and that a node cannot follow.
 fn find_access_restriction(config: &YamlMapping) -> Option<String> {
-    // The harmless values of these keys were removed before.
+    // Keys with a harmless value were already removed from `config`, so each remaining key is a restriction.
     let keys = ["disable_root", "enable_ssh", "system_info"];
     if let Some(key) = keys.into_iter().find(|key| config.get(key).is_some()) {
         return Some(format!("the file has {key}"));
@@ -238,7 +238,8 @@ impl CloudUser {
             || has_full_sudo.unwrap_or(is_default)
             || has_administrator_group.unwrap_or(is_default);
         if keys.is_empty() {
-            // Without keys, no refusal names these settings.
+            // A user without SSH keys causes no refusal that would name the remaining settings, so they are reported as
+            // unused.
             unused_keys.extend(user.remaining_keys(if is_default { "user." } else { "users." }));
         }
         let restriction = match user.remaining_keys("").first() {

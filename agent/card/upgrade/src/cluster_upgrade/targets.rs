@@ -80,7 +80,7 @@ impl<'a> ReportedSystem<'a> {
     fn of_node(node: &'a Node) -> Option<Self> {
         let os_image = &node.status.as_ref()?.node_info.as_ref()?.os_image;
         let (version, board) = os_image.strip_prefix("Bramble ")?.strip_suffix(')')?.split_once(" (")?;
-        // The board becomes a part of a path.
+        // The board's name becomes part of a path, so a node must not be able to select another directory with it.
         let is_name = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
         (is_name(version) && is_name(board) && !board.starts_with('.')).then_some(Self { version, board })
     }
