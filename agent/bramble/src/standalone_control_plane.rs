@@ -156,7 +156,7 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
 async fn finish_startup(plane: &ControlPlane, files: &NodeFiles, listen_address: SocketAddr) -> Result<()> {
     let mut status = plane.store.status();
     status.wait_for(|status| status.leading).await?;
-    // The log says what to do meanwhile.
+    // While storage keys are missing, the log tells the user what to do.
     while plane.cluster_keys.check_storage_keys().is_err() {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }

@@ -44,7 +44,7 @@ impl NodeAgent {
     pub async fn create_backup(&self, request: BackupRequest, progress: &ProgressReporter) -> Result<Value> {
         let state = self.load_state_unless_lost("this node is in no cluster")?;
         if let Some(space) = self.running_node().map(|node| node.store.space()) {
-            // An older copy is no substitute for a state that is too large, and there is no memory to read it.
+            // If the state is too large for the memory, the backup fails here instead of falling back to an older copy.
             ensure_memory_for_backup(space.used_bytes, space)?;
         }
         let mut backup = self.newest_state(state.as_ref(), progress).await?;
@@ -264,7 +264,7 @@ impl NodeAgent {
             "this node has no current copy of the cluster's state, because it joined or was restored recently, or joined with --no-vote: use another node. If none has a copy, take this one out of the cluster (kube-config disable-node --force), and restore a backup",
         )?;
         if state.is_none() {
-            // Nodes of all incarnations answer a node of the first one.
+            // The request names incarnation 0, because nodes of all incarnations answer a node of the first incarnation.
             ensure!(!is_cluster_running(verify_backup(&backup)?.members, 0).await, HAS_LEADER);
         }
         progress.report(format!("Continuing with {description}"));

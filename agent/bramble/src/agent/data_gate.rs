@@ -88,7 +88,7 @@ async fn serve_reason(port: u16, mut reason: watch::Receiver<String>) -> Infalli
         let listener = listen_on_all_addresses(port)?;
         let respond = move || {
             let text = format!("This node does not run: {}\n", *reason.borrow());
-            // The port soon belongs to the status page.
+            // The connection is closed, so that the client reaches the status page once that page has the port.
             std::future::ready((StatusCode::SERVICE_UNAVAILABLE, [(http::header::CONNECTION, "close")], text))
         };
         anyhow::Ok(axum::serve(listener, Router::new().fallback(respond)).await?)

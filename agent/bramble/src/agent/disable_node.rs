@@ -66,7 +66,7 @@ impl NodeAgent {
             (Some(node), Some(drain)) => {
                 drain_and_leave(node, drain, &self.config.data_dir, &options, progress).await
             }
-            // The error of the start names the remedy that keeps the state.
+            // If the node's identity is damaged, the start error names a remedy that keeps the node's state.
             _ if !options.force && self.files.verify_identity().is_err() => {
                 bail!("the node stays in its cluster: {}", self.describe_start_error())
             }

@@ -64,7 +64,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
             () = agent.release_data() => {}
             () = notify_systemd_watchdog() => {}
         }
-        // The move may begin when no thread of this process writes, so the lock lasts until the process ends.
+        // The data must not move while any thread of this process can write, so the lock lasts until the process ends.
         std::mem::forget(data_access);
         return Ok(());
     }

@@ -64,7 +64,7 @@ impl IngressSupervisor {
             reserved_ports: vec![SSH_PORT, config.api_port, config.kubelet_port, config.status_port],
             ingress: config.ingress.clone(),
         };
-        // A process from before a restart may serve these ports.
+        // The ports count as served at first, because an ingress process from before the agent's restart may serve them.
         let (http, https) = (config.ingress.http_port, config.ingress.https_port);
         Self {
             settings,

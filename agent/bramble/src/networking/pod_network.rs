@@ -205,7 +205,7 @@ pub struct PodNetworkController {
     /// `None` for a new network, and after a failure.
     applied_peers: Option<AppliedPeers>,
     encryption: PodEncryption,
-    /// That of the current network. It also changes when the network repairs itself.
+    /// The encryption state of the current network. It also changes when the network repairs itself.
     encryption_state: watch::Receiver<EncryptionState>,
 }
 

@@ -85,7 +85,7 @@ impl PodPathProber {
                 (encapsulation, interface, interface_mtu)
             }
             Some(PeerConnection::NoRoute) => return Ok(vec![PodPathResult::NoRoute]),
-            // A node that is off could not publish a key.
+            // A missing key is only reported for a node that answers, because a node that is off cannot publish its key.
             Some(PeerConnection::NoKey) => {
                 let answer = self.request_probe_pod(&network, node).await;
                 return Ok(vec![

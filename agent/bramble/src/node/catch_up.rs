@@ -53,11 +53,11 @@ impl NodeProgress {
         ))
     }
 
-    /// The same for the parts that a pod needs to use services. Each pod waits for its own policies, and none needs the
-    /// ingress.
+    /// Like `catch_up`, but waits only for the parts that a pod needs to use services. Each pod waits for its own policies,
+    /// and none needs the ingress.
     pub async fn catch_up_services(&self, timeout: Duration) -> Result<CatchUpReport> {
         let revision = read_current_revision(&self.client, Instant::now() + timeout).await?;
-        // The time in which the cluster had no leader does not count against the parts.
+        // The timeout starts again, so that waiting for a leader does not shorten the time that the parts have.
         let deadline = Instant::now() + timeout;
         let wait = |progress| wait_for_part(progress, revision, deadline);
         let (peers, proxy, dns) = tokio::join!(wait(&self.peers), wait(&self.proxy), wait(&self.dns));

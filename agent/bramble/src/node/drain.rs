@@ -102,7 +102,7 @@ impl NodeDrain {
             }
         }
         self.stop_remaining_pods(progress).await;
-        // The deletion of the Node would detach them while they are mounted.
+        // The deletion of the Node would detach CSI volumes that are still mounted.
         let volumes = Vec::from_iter(self.kubelet.mounted_csi_volumes());
         ensure!(
             options.force || volumes.is_empty(),

@@ -134,7 +134,7 @@ impl UsageSource for UsageReportCollector {
         if node_name == self.nodes.own_name {
             return Some(self.own_report.pods.pod_history(namespace, pod));
         }
-        // Names of objects need no encoding.
+        // The names of namespaces and pods need no percent-encoding in a URL.
         self.request(node_name, &format!("{USAGE_REPORT_PATH}/{namespace}/{pod}")).await
     }
 

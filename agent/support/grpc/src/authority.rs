@@ -107,7 +107,7 @@ fn replace_authority(
     let mut new_block = Vec::new();
     let result = decoder.decode_with_cb(block, |name, value| {
         let value: &[u8] = if *name == *b":authority" { b"localhost" } else { &value };
-        // One byte of input can stand for a long header.
+        // The size is checked during decoding, because one byte of HPACK can stand for a long header.
         if new_block.len() <= DEFAULT_MAX_FRAME_BYTES {
             new_block.extend(encoder.encode([(&*name, value)]));
         }

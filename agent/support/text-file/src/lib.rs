@@ -38,7 +38,7 @@ pub fn read_pem_text(path: &Path) -> io::Result<String> {
         Err(TextDecodeError::InvalidUtf8 { .. }) => String::from_utf8_lossy(&bytes),
         result => result?,
     };
-    // Each of the files that were joined to a bundle can have a mark.
+    // Each of the files that were joined to a bundle can have a byte order mark.
     Ok(normalize_line_ends(&text).replace(BYTE_ORDER_MARK, ""))
 }
 

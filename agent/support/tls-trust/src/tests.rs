@@ -121,7 +121,7 @@ fn issued_certificates_are_accepted_within_the_limits_of_their_ca() {
         let root = authority.self_signed(&authority_key).unwrap().der().clone();
         let certificate = server.signed_by(&key, &Issuer::from_params(authority, &authority_key)).unwrap();
         let server = load_certified_key(vec![certificate.der().clone()], private_key(&key)).unwrap();
-        // A CA with the same name has not signed it.
+        // The server is refused if the trusted CA has the issuer's name but another key.
         handshake(trust(&self_signed(authority)), &server).unwrap_err();
         handshake(TrustedCertificates::new(vec![root]).unwrap(), &server)
     };
@@ -148,7 +148,7 @@ fn version_1_needs_its_key() {
     handshake(AcceptAnyServerCertificate::default(), &server).unwrap();
     let result = handshake(AcceptAnyServerCertificate::default(), &with_other_key(&server));
     assert_eq!(result, Err(CertificateError::BadSignature.into()));
-    // It has no names that could be verified.
+    // A certificate of version 1 has no names that could be verified.
     handshake(trust(&server), &server).unwrap_err();
 }
 

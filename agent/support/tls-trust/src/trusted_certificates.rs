@@ -87,7 +87,7 @@ impl ServerCertVerifier for TrustedCertificates {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // This refuses version 1, which cannot contain the names of a server. Go refuses it for the same reason.
+        // Like Go, the parser refuses X.509 version 1, because such a certificate cannot contain the names of a server.
         let parsed = ParsedCertificate::try_from(certificate)?;
         let (roots, algorithms) = (&self.roots, self.algorithms.all);
         if let Err(error) =

@@ -48,7 +48,7 @@ fn list_doubts(survey: &VolumeSurvey, copy: &NodeData) -> Vec<String> {
 impl VolumeCommand<'_> {
     /// Returns the copies that `claim` can get.
     async fn list_former_copies(&self, claim: &ClaimName, survey: &VolumeSurvey) -> Result<Vec<NodeData>> {
-        // This list is newer than the survey, so the copy of a new volume does not look abandoned.
+        // The volumes are listed after the survey, so that the copy of a new volume does not look abandoned.
         let volumes = list_volumes(&self.client).await?;
         Ok(survey.data.iter().filter(|data| is_former_copy(data, &volumes, Some(claim))).cloned().collect())
     }

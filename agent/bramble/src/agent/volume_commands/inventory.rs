@@ -129,7 +129,7 @@ pub(super) fn describe_volumes(
         let name = if is_former { stored.original_volume() } else { &stored.volume };
         let owner = volumes.iter().find(|owner| owner.volume.name == name);
         let is_used = !is_former && owner.is_some_and(|owner| is_current(survey, &owner.volume, data));
-        // The command must not name a claim whose data it would replace.
+        // The suggested command must not name a claim that has a volume, because it would replace the claim's data.
         let is_free =
             |claim: &&str| volumes.iter().all(|other| other.is_claim_gone() || other.volume.claim != *claim);
         let new_claim = stored.claim().filter(is_free).unwrap_or("NEW-CLAIM");

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::low_priority::spawn_at_low_priority;
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// The measurements of a key take at most the time divided by this number.
+/// The pause after a measurement is at least the measurement's duration multiplied by this number.
 const REFRESH_TIME_DIVISOR: u32 = 100;
 /// A result is dropped if it has been outdated for this long.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(24 * 3600);
