@@ -136,7 +136,7 @@ impl TestCluster {
         self.wait_for_event_message(object, reason, |_| true)
     }
 
-    /// The same for an object that gets several events with this reason.
+    /// Like `wait_for_event`, but waits for an event whose message `is_expected` accepts.
     #[track_caller]
     pub fn wait_for_event_message(
         &self,

@@ -212,7 +212,7 @@ fn pods_see_the_addresses_of_their_clients() {
     // A node cannot receive packets with its own address, and a pod cannot either.
     for (address, gateway) in [&ipv4_nodes[0], &ipv6_nodes[0]].into_iter().zip(pod_gateways(cluster, 1)) {
         let output = cluster.run(2, &request_address("tcp", address, 30098));
-        // The pod sees the address before the gateway, which only the ingress has.
+        // The pod sees the network address of the pod range, because only the ingress may use the gateway address.
         let network_address =
             gateway.strip_suffix(".1").map_or(gateway.replace("::1", "::"), |net| format!("{net}.0"));
         assert!(output.ends_with(&format!(" {network_address}\n")), "{output}");

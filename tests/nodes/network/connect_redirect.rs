@@ -49,7 +49,7 @@ fn peer_address_command(pod: &str, service: &str) -> String {
     format!("kubectl exec {pod} -- {CURL} -o /dev/null -w '%{{remote_ip}}' {service}")
 }
 
-/// The agent reports no revision for this, because it first checks that each endpoint accepts connections.
+/// The agent reports no revision for direct connections, because it first checks that each endpoint accepts connections.
 fn wait_for_direct_connection(cluster: &TestCluster, service: &str) {
     let command = peer_address_command("client", service);
     cluster.wait_for_command(1, &command, "connects to a pod", |output| {

@@ -57,7 +57,7 @@ fn start_new_card(cluster: &TestCluster, name: &str, key: &str) {
     cluster.run(1, &format!("sed -i '1i node_name = \"{name}\"' /etc/bramble/config.toml"));
     cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_agent(1, "has its new name", |info| info.node == name);
-    // Windows has saved the key.
+    // The key file has a byte order mark and CRLF, as if it was saved on Windows.
     cluster.write_file("key.txt", &format!("\u{feff}{}", key.replace('\n', "\r\n")));
 }
 

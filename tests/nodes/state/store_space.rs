@@ -101,7 +101,7 @@ fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     NODES.iter().for_each(|node| cluster.run_node_actions(*node, "--kill-agent"));
     cluster.api::<ConfigMap>().get("below-quota");
     wait_for_refused_writes(cluster, &[], FULL_DISKS);
-    // The space of the deleted objects is the only one that becomes free.
+    // The disks stay filled, so only the deletion of the objects frees space.
     cluster.run(1, "kubectl delete namespace large --wait=false");
     wait_for_accepted_writes(cluster);
     cluster.wait_until("the state is small", |cluster| {

@@ -80,7 +80,7 @@ fn terminal_is_resized_and_attach_ends_stdin() {
         "{output}"
     );
     assert_eq!(wait_for_container_exit(cluster, "shell"), "Completed 0");
-    // Without it, the client is detached, and the next one can continue.
+    // Without `stdinOnce`, the end of the input only detaches the client, and the next client can continue.
     cluster.wait_for_ready_pod("open");
     cluster.wait_for_log_line("open", "ready");
     for line in ["one", "two"] {
