@@ -140,6 +140,9 @@ fn describe_recovery(claims: &[StrandedClaim]) -> String {
                 let age = format_duration_without_years(i64::try_from(age_seconds).unwrap_or(i64::MAX));
                 commands.push(format!("{command} (the copy is {age} old)"));
             }
+            CopyState::Unknown if backup_age_seconds.is_some() => commands.push(format!(
+                "{command}, or `kube-config volume restore {name}` if the node of the copy is lost too"
+            )),
             CopyState::Unknown => commands.push(format!("{command} (the node of the copy has not answered)")),
             CopyState::Missing => match backup_age_seconds.map(format_duration_without_years) {
                 Some(age) => {

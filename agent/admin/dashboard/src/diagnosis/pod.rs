@@ -38,7 +38,7 @@ const SCHEDULING_RULES: &[MessageRule] = &[
     MessageRule {
         texts: &["persistentvolume's node affinity"],
         explanation: "The pod's volume is on a node that cannot run the pod now.",
-        next_step: "Start that node, or make room on it: `kubectl get pv -o wide` and `kubectl get nodes`.",
+        next_step: "Start that node, or make room on it: `kubectl get pv -o wide` and `kubectl get nodes`. If the pod has to run on another node, use `kube-config volume move`.",
     },
     MessageRule {
         texts: &["insufficient memory"],

@@ -185,7 +185,9 @@ fn choose_data<'a>(
         return match select_data(survey, volume, from)[..] {
             [data] => Ok(data),
             [] => Err(format!("{from} has no data of {claim}, or does not respond")),
-            _ => Err(format!("{from} has both a directory and a copy of {claim}")),
+            _ => Err(format!(
+                "{from} has both a directory and a copy of {claim} (`kube-config volume restore {claim}` uses its nightly backup)"
+            )),
         };
     }
     match (survey.find_directory(volume), survey.find_conflict(volume)) {
