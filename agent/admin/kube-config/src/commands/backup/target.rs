@@ -1,9 +1,9 @@
 //! Collects what is needed to reach the target of automatic backups.
 
-use std::fs;
 use std::io::{self, IsTerminal, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use auto_backup::{
@@ -39,9 +39,12 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
         key.set_encoded(SSH_KEY_VARIABLE, &ensure_ssh_key().await.context("cannot create a key for SSH")?);
     } else if target.starts_with("s3:") {
         let [id, secret, region] = S3_VARIABLES;
-        key.set(id, &read_credential(id, "Access key ID")?);
-        key.set(secret, &read_credential(secret, "Secret access key")?);
-        std::env::var(region).iter().for_each(|value| key.set(region, value));
+        key.set(id, &read_credential(env::var("AWS_ACCESS_KEY_ID").ok(), id, "Access key ID")?);
+        key.set(
+            secret,
+            &read_credential(env::var("AWS_SECRET_ACCESS_KEY").ok(), secret, "Secret access key")?,
+        );
+        env::var("AWS_DEFAULT_REGION").iter().for_each(|value| key.set(region, value));
     }
     Ok(key)
 }
@@ -70,8 +73,8 @@ async fn ensure_ssh_key() -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
-fn read_credential(variable: &str, prompt: &str) -> Result<String> {
-    let mut value = std::env::var(variable).unwrap_or_default();
+fn read_credential(value: Option<String>, variable: &str, prompt: &str) -> Result<String> {
+    let mut value = value.unwrap_or_default();
     if value.is_empty() && io::stdin().is_terminal() {
         eprint!("{prompt} (not shown): ");
         value = read_line_without_echo().context("cannot read the answer")?;
