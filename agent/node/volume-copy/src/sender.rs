@@ -60,24 +60,22 @@ pub fn send_copy(
     directory: &Path,
     origin: CopyOrigin,
     verifies_first: bool,
-    mut channel: CopyChannel,
+    channel: CopyChannel,
     writers: &dyn VolumeWriters,
 ) -> Result<CopyStatistics> {
-    channel.queue_begin(origin, verifies_first, None);
-    let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
-    sender.read_versions()?;
-    send_whole_tree(&mut sender, writers)
+    send_copy_without(directory, origin, verifies_first, HashSet::new(), channel, writers)
 }
 
 /// Like [`send_copy`], without the files and directories at these paths, which begin with `./`.
 pub(crate) fn send_copy_without(
     directory: &Path,
     origin: CopyOrigin,
+    verifies_first: bool,
     left_out: HashSet<PathBuf>,
     mut channel: CopyChannel,
     writers: &dyn VolumeWriters,
 ) -> Result<CopyStatistics> {
-    channel.queue_begin(origin, false, None);
+    channel.queue_begin(origin, verifies_first, None);
     let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
     sender.left_out = left_out;
     sender.read_versions()?;

@@ -132,8 +132,14 @@ fn copy_locally(
     std::thread::scope(|scope| {
         let receiver =
             std::thread::Builder::new().spawn_scoped(scope, receive).map_err(CopyError::Connection)?;
-        let sent =
-            send_copy_without(source, origin.clone(), left_out, CopyChannel::new(sending_end), writers);
+        let sent = send_copy_without(
+            source,
+            origin.clone(),
+            false,
+            left_out,
+            CopyChannel::new(sending_end),
+            writers,
+        );
         match (sent, receiver.join()) {
             // The sender has only the text of the receiver's error.
             (Err(CopyError::Refused(_) | CopyError::Connection(_)), Ok(Err(error))) => Err(error),

@@ -165,8 +165,7 @@ impl ProtectedFile {
         let _write_guard = self.write_lock.lock();
         *self.known_content.lock() = None;
         for path in [&self.checksum_path, &self.copy_path, &self.path] {
-            let sync_directory = |()| fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all();
-            match fs::remove_file(path).and_then(sync_directory) {
+            match fs::remove_file(path).and_then(|()| sys::sync_parent_directory(path)) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
                     return Err(StateFileError::Io { action: "delete", path: path.clone(), source });
                 }

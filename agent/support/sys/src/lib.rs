@@ -22,7 +22,8 @@ pub use error_chain::{error_chain, format_error_chain, join_error_messages};
 pub use fd_passing::{receive_with_fds, send_with_fds};
 pub use file_operation::{run_blocking, run_file_operation};
 pub use files::atomic_file::{
-    FileReplacement, ReplaceFileError, UncommittedFile, write_atomic, write_atomic_unsynced,
+    FileReplacement, ReplaceFileError, UncommittedFile, sync_parent_directory, write_atomic,
+    write_atomic_unsynced,
 };
 pub use files::directory_watch::DirectoryWatch;
 pub use files::disk_usage::{DiskUsage, measure_disk_usage};

@@ -100,15 +100,11 @@ fn answer_request(root: &Path, request: &Parts, content: &[u8]) -> io::Result<Re
         Method::GET | Method::HEAD => read_file(&path, request),
         Method::POST => write_file(root, &path, content).map(|()| Response::default()),
         // Pruning relies on the order of its deletions.
-        Method::DELETE => {
-            fs::remove_file(&path).and_then(|()| sync_parent(&path)).map(|()| Response::default())
-        }
+        Method::DELETE => fs::remove_file(&path)
+            .and_then(|()| sys::sync_parent_directory(&path))
+            .map(|()| Response::default()),
         _ => Err(ErrorKind::Unsupported.into()),
     }
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
 fn list_files(directory: &Path) -> io::Result<Vec<Value>> {
@@ -154,7 +150,7 @@ fn read_file(path: &Path, request: &Parts) -> io::Result<Response<Bytes>> {
 fn ensure_directory(path: PathBuf) -> io::Result<PathBuf> {
     match fs::create_dir(&path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        result => result.and_then(|()| sync_parent(&path))?,
+        result => result.and_then(|()| sys::sync_parent_directory(&path))?,
     }
     Ok(path)
 }

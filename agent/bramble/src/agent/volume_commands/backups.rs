@@ -137,11 +137,16 @@ impl VolumeCommand<'_> {
         }
         match (survey.data_of(volume).find(|data| data.is_usable()), snapshot) {
             (None, Some(snapshot)) => return self.restore_snapshot(backups, claim, snapshot, node).await,
-            (Some(_), _) if survey.find_directory(volume).is_some() => self.progress.report(format!("{claim} keeps the data that it has on {node}")),
-            (Some(data), _) => bail!("{} has data that may be newer: see `kube-config volume recover {claim}`", data.node),
+            (Some(_), _) if survey.find_directory(volume).is_some() => {
+                self.progress.report(format!("{claim} keeps the data that it has on {node}"))
+            }
+            (Some(data), _) => {
+                bail!("{} has data that may be newer: see `kube-config volume recover {claim}`", data.node)
+            }
             (None, None) if is_owned_by_pod(&self.client, claim).await => {}
             (None, None) => self.progress.report(format!(
-                "warning: {claim} has no backup, so its pods wait. To start them with an empty volume, type `mkdir -p -m 777 {}`",
+                "warning: {claim} has no backup, so its pods wait. To start them with an empty volume, \
+                 type `mkdir -p -m 777 {}`",
                 volume.path.display()
             )),
         }

@@ -74,10 +74,6 @@ fn write_sent_versions(sender: &mut TreeSender, path: &Path) -> io::Result<File>
     append_versions(&file, sender.inodes.versions.iter()).map(|()| file)
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
-}
-
 /// Sends a copy after all writers have ended. Looks at each file only if changes are unknown, or if the receiver cannot
 /// continue from `copy`. Leaves the sent versions in `versions_path`, with which [`crate::send_comparison`] finds each
 /// later change, and each change that the kernel has not reported.
@@ -92,7 +88,7 @@ pub fn send_last_changes(
     let send_all_files = |mut sender: TreeSender| {
         let statistics = send_whole_tree(&mut sender, writers)?;
         write_sent_versions(&mut sender, versions_path)
-            .and_then(|_| sync_parent(versions_path))
+            .and_then(|_| sys::sync_parent_directory(versions_path))
             .map_err(file_error("write", versions_path))?;
         Ok(statistics)
     };
@@ -117,7 +113,7 @@ pub fn send_last_changes(
     let versions = pass.changed.ids().filter_map(|id| Some((id, sender.inodes.versions.get(id)?)));
     append_versions(&copy.versions_file, versions)
         .and_then(|()| fs::rename(&copy.versions_path, versions_path))
-        .and_then(|()| sync_parent(versions_path))
+        .and_then(|()| sys::sync_parent_directory(versions_path))
         .map_err(file_error("write", versions_path))?;
     commit_copy(&mut sender)
 }

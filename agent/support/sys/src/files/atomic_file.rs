@@ -23,6 +23,15 @@ pub fn write_atomic_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(FileReplacement { is_synced: false, ..FileReplacement::new(path, &temporary_path) }.write(bytes)?)
 }
 
+/// Makes the creation, deletion or renaming of `path` survive a power cut.
+pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
+    File::open(parent_directory(path))?.sync_all()
+}
+
+fn parent_directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// The step of a replacement that failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}", path.display())]
@@ -125,11 +134,7 @@ impl UncommittedFile<'_> {
         if !is_synced {
             return Ok(());
         }
-        let directory =
-            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(directory)
-            .and_then(|file| file.sync_all())
-            .map_err(step_error("sync directory", directory))
+        sync_parent_directory(path).map_err(step_error("sync directory", parent_directory(path)))
     }
 }
 
