@@ -152,6 +152,20 @@ fn failures_are_problems_until_a_backup_succeeds() {
 
 #[test]
 #[ignore = "slow: hack/test --full"]
+fn repository_on_the_card_is_restored_and_gets_no_new_backups() {
+    let (cluster, disk, key) = &start_site("backup-card");
+    cluster.run_node_actions(2, "--kill");
+    let key = key.lines().filter(|line| !line.contains("BRAMBLE_DISK_UUID")).collect::<Vec<_>>().join("\n");
+    start_new_card(cluster, "node2", &key.replace("bramble-backups", "/var/copy"));
+    cluster
+        .run(1, &format!("unshare -m sh -c 'mount {} /tmp && cp -a /tmp/bramble-backups /var/copy'", disk.0));
+    cluster.run(1, "mkdir /var/ssd && kube-config auto-backup restore key.txt");
+    wait_for_page(cluster, "first\n");
+    assert!(cluster.expect_failure(1, RUN).contains("own storage"));
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
 fn old_files_are_read_in_place_and_again_if_they_change() {
     let (cluster, disk, _) = &start_site("backup-resting");
     cluster.run(2, &format!("cd {SITE_FILES} && mkdir old && head -c 9M /dev/urandom | tee old/video >table && ln -s video old/link"));

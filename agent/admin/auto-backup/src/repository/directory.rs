@@ -36,12 +36,15 @@ impl RepositoryDirectory {
     pub(crate) async fn open(location: RepositoryPath, data_dir: &Path) -> Result<Self> {
         let data_dir = data_dir.to_owned();
         let open = sys::run_at_low_priority("backup-mount", move || {
+            let own_devices = list_own_devices(&data_dir);
             let directory = match &location.disk_uuid {
                 Some(uuid) => Self::mount_disk(uuid, &location.path)?,
                 None => Self { path: location.path, disk: None },
             };
-            // The user may have copied a repository to the card, to restore it from there.
-            if !directory.path.join("config").exists() && directory.is_on_own_storage(&data_dir) {
+            let is_restore_source = !location.is_for_new_backups && directory.path.join("config").exists();
+            if !is_restore_source
+                && find_device(&directory.path).is_none_or(|device| own_devices.contains(&device))
+            {
                 let name = location.disk_uuid.unwrap_or_else(|| directory.path.display().to_string());
                 return Err(FailureCause::OwnStorage.with_detail(name).into());
             }
@@ -70,20 +73,18 @@ impl RepositoryDirectory {
             disk: Some(disk),
         })
     }
+}
 
-    fn is_on_own_storage(&self, data_dir: &Path) -> bool {
-        let volume_directories = VolumeDirectories::new(data_dir).list_parent_directories();
-        let device =
-            |path: &Path| path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|file| file.dev());
-        let own_directories = ["/", "/var", "/etc", "/run", "/tmp", "/boot/firmware"].map(Path::new);
-        // The disk covers /tmp in this thread.
-        let own_directories =
-            own_directories.into_iter().filter(|path| self.disk.is_none() || *path != Path::new("/tmp"));
-        own_directories
-            .chain([data_dir])
-            .chain(volume_directories.iter().map(PathBuf::as_path))
-            .any(|own| device(own) == device(&self.path))
-    }
+/// Returns the file system on which `path` is, or would be created.
+fn find_device(path: &Path) -> Option<u64> {
+    path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|file| file.dev())
+}
+
+fn list_own_devices(data_dir: &Path) -> Vec<u64> {
+    let volume_directories = VolumeDirectories::new(data_dir).list_parent_directories();
+    let system_directories = ["/", "/var", "/etc", "/run", "/tmp", "/boot", "/boot/firmware"].map(Path::new);
+    let directories = volume_directories.iter().map(PathBuf::as_path).chain(system_directories);
+    directories.chain([data_dir]).filter_map(find_device).collect()
 }
 
 impl Drop for RepositoryDirectory {

@@ -44,6 +44,9 @@ pub enum RecoveryKeyError {
 pub(crate) struct RepositoryPath {
     pub disk_uuid: Option<String>,
     pub path: PathBuf,
+    /// The user may restore from a repository that was copied to the card, but new backups must not go there.
+    #[serde(default)]
+    pub is_for_new_backups: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +129,11 @@ impl RecoveryKey {
     pub(crate) fn local_path(&self) -> Option<RepositoryPath> {
         let (disk_uuid, path) =
             (self.get(DISK_VARIABLE).map(str::to_owned), PathBuf::from(self.repository()));
-        (disk_uuid.is_some() != path.is_absolute()).then_some(RepositoryPath { disk_uuid, path })
+        (disk_uuid.is_some() != path.is_absolute()).then_some(RepositoryPath {
+            disk_uuid,
+            path,
+            is_for_new_backups: false,
+        })
     }
 
     pub(crate) fn describe_target(&self) -> String {

@@ -133,6 +133,7 @@ impl BackupService {
             target.key.set(PASSWORD_VARIABLE, password.unwrap_or(&new_password));
         }
         let cluster_id = self.cluster.cluster_id().to_owned();
+        self.ensure_target_is_separate(&target).await?;
         let open = self.run_restic(&target, move |restic| {
             Ok((restic.ensure_repository(&cluster_id)?, restic.read_host_key()))
         });

@@ -190,6 +190,13 @@ impl BackupService {
         Box::pin(self.host.run_session(&target.key, &owner, &NodeOfTarget(self, &target.node), work)).await
     }
 
+    /// Fails if new backups would be lost together with the node that has the repository.
+    pub(super) async fn ensure_target_is_separate(&self, target: &BackupTarget) -> Result<()> {
+        let Some(location) = target.key.local_path() else { return Ok(()) };
+        let location = RepositoryPath { is_for_new_backups: true, ..location };
+        NodeOfTarget(self, &target.node).connect(&location).await.map(drop)
+    }
+
     /// Returns the beginning of the host name in a node's locks. A restored cluster has other names, because the original
     /// cluster may still run.
     pub(super) fn lock_owner(&self, node: &str) -> String {

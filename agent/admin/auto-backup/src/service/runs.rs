@@ -132,6 +132,7 @@ impl BackupService {
         let origin =
             SnapshotOrigin { cluster_id: self.cluster.cluster_id().to_owned(), time: Timestamp::now() };
         let (state_origin, mut claims) = (origin.clone(), self.plan_claims().await?);
+        self.ensure_target_is_separate(target).await?;
         self.run_restic(target, move |restic| restic.save_state(&state_origin, state)).await?;
         record.state_saved_at = Some(origin.time);
         record.claim_failures.retain(|name, _| claims.iter().any(|claim| claim.name == *name));
