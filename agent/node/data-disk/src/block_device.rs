@@ -201,6 +201,11 @@ fn read_member_name(root: &Path) -> Option<String> {
     Some(state["member"]["name"].as_str()?.to_owned())
 }
 
+/// Returns `None` if the device has no file system.
+pub fn read_file_system_uuid(device: &Path) -> Result<Option<String>> {
+    Ok(Signature::probe(device)?.value("UUID").map(str::to_owned))
+}
+
 /// What blkid finds on a device, as lines of `KEY=value`.
 struct Signature(String);
 

@@ -18,7 +18,7 @@ mod plan;
 mod program;
 mod tree;
 
-pub use block_device::BlockDevice;
+pub use block_device::{BlockDevice, read_file_system_uuid};
 pub use directory::{DataDirectory, DataLocation, DiskState};
 pub use error::DataDiskError;
 pub use file_system::{UnsuitableFileSystem, check_file_system_type, probe_file_system};

@@ -12,7 +12,6 @@ use auto_backup::{
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::open_backup;
-use crate::host::programs::run_program;
 
 /// The key is only for backups, because it becomes a part of the recovery key.
 pub(super) const SSH_KEY_PATH: &str = "/root/.ssh/bramble-backups";
@@ -33,7 +32,7 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
     let mut key = RecoveryKey::default();
     key.set(REPOSITORY_VARIABLE, target);
     if target.starts_with("/dev/") {
-        key.set(DISK_VARIABLE, &read_file_system_uuid(target).await?);
+        key.set(DISK_VARIABLE, &identify_disk(target)?);
         key.set(REPOSITORY_VARIABLE, DIRECTORY_ON_DISK);
     } else if target.starts_with("sftp:") {
         key.set_encoded(SSH_KEY_VARIABLE, &ensure_ssh_key().await.context("cannot create a key for SSH")?);
@@ -49,17 +48,18 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
     Ok(key)
 }
 
-/// The name of a disk can change at each boot.
-async fn read_file_system_uuid(device: &str) -> Result<String> {
-    let path = fs::canonicalize(device)
-        .with_context(|| format!("cannot find {device}: `lsblk -f` lists the disks"))?;
-    let uuid =
-        run_program(&format!("blkid --probe -o value -s UUID {}", path.display())).await.unwrap_or_default();
-    ensure!(
-        !uuid.trim().is_empty(),
-        "{device} has no file system: name a partition from `lsblk -f`, or erase the disk with `mkfs.ext4 {device}`"
-    );
-    Ok(uuid.trim().to_owned())
+/// Returns the UUID of the file system, because the name of a disk can change at each boot.
+fn identify_disk(device: &str) -> Result<String> {
+    // blkid also finds no file system on a disk that it cannot read, and the user must not be told to erase that disk.
+    fs::File::open(device)
+        .and_then(|mut disk| disk.read_exact(&mut [0; 4096]))
+        .with_context(|| format!("cannot read {device} (`lsblk -f` lists the disks)"))?;
+    data_disk::read_file_system_uuid(Path::new(device))?.with_context(|| {
+        format!(
+            "{device} has no file system: name a partition from `lsblk -f`, or erase the disk with \
+             `mkfs.ext4 {device}`"
+        )
+    })
 }
 
 async fn ensure_ssh_key() -> Result<Vec<u8>> {
