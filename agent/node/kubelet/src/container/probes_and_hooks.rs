@@ -1,6 +1,7 @@
 //! Runs probes and lifecycle hooks: commands in the container, and HTTP, gRPC and TCP requests to the pod.
 
 mod http_get;
+mod schedule;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,11 +24,11 @@ use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
 use crate::state_machine::types::{KubernetesEvent, ProbeType};
 use http_get::HttpGetResponse;
+use schedule::repeat_probe;
 
 pub const POST_START_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 /// The output of a probe or hook command beyond this size is discarded.
 const MAX_COMMAND_OUTPUT_BYTES: u64 = 10 << 10;
-const DEFAULT_PROBE_PERIOD: Duration = Duration::from_secs(10);
 const PROBE_USER_AGENT: &str = "kube-probe/1.36";
 
 /// The container that a probe or lifecycle hook is run for.
@@ -67,49 +68,17 @@ pub async fn run_probes(
     };
     let start = Instant::now();
     let age = || initial_age + start.elapsed();
-    if let Some(spec) = target.container.startup_probe.clone().filter(|_| !has_started) {
-        let mut ticker = ProbeTicker::new(&spec, age()).await;
-        loop {
-            let result = run_and_count_probe(&target, ProbeType::Startup, &spec).await;
-            let has_succeeded = result.is_ok();
-            report(ProbeType::Startup, result);
-            if has_succeeded {
-                break;
-            }
-            ticker.wait_for_next_period().await;
-        }
-    }
     let run_periodically = async |kind: ProbeType, spec: Option<ProbeSpec>| {
         let Some(spec) = spec else { return };
-        let mut ticker = ProbeTicker::new(&spec, age()).await;
-        loop {
-            report(kind, run_and_count_probe(&target, kind, &spec).await);
-            ticker.wait_for_next_period().await;
-        }
+        let probe = || run_and_count_probe(&target, kind, &spec);
+        repeat_probe(kind, &spec, age, probe, |result| report(kind, result)).await;
     };
+    run_periodically(ProbeType::Startup, target.container.startup_probe.clone().filter(|_| !has_started))
+        .await;
     tokio::join!(
         run_periodically(ProbeType::Liveness, target.container.liveness_probe.clone()),
         run_periodically(ProbeType::Readiness, target.container.readiness_probe.clone()),
     );
-}
-
-struct ProbeTicker(tokio::time::Interval);
-
-impl ProbeTicker {
-    /// Waits for the initial delay, minus the time that the container has already run (`age`).
-    async fn new(spec: &ProbeSpec, age: Duration) -> ProbeTicker {
-        let initial_delay = positive_seconds(spec.initial_delay_seconds).unwrap_or_default();
-        tokio::time::sleep(initial_delay.saturating_sub(age)).await;
-        let mut interval =
-            tokio::time::interval(positive_seconds(spec.period_seconds).unwrap_or(DEFAULT_PROBE_PERIOD));
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        interval.tick().await;
-        ProbeTicker(interval)
-    }
-
-    async fn wait_for_next_period(&mut self) {
-        self.0.tick().await;
-    }
 }
 
 fn positive_seconds(value: Option<i32>) -> Option<Duration> {
