@@ -36,7 +36,8 @@ const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 const NODE_STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often the status is computed. It is written only if it has changed.
 const NODE_STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-const NODE_STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The first delays are short, because the first update after a boot fails until the leader is elected.
+const RETRY_BACKOFF: sys::Backoff = sys::Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 /// A node is not ready once one of its watches has failed for this long while the API server responded to
 /// other requests.
 const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -78,14 +79,17 @@ impl NodeStatusUpdater {
     pub async fn run(mut self, shutdown: CancellationToken) {
         let api: ResourceApi<Node> = ResourceApi::all(self.client.clone());
         let mut last_report: Option<(NodeStatus, tokio::time::Instant)> = None;
-        let mut reachable_since = None;
+        let (mut reachable_since, mut backoff) = (None, RETRY_BACKOFF);
         while !shutdown.is_cancelled() {
             let pause = match self.sync_node_status(&api, &mut last_report, &mut reachable_since).await {
-                Ok(()) => NODE_STATUS_UPDATE_INTERVAL,
+                Ok(()) => {
+                    backoff.reset();
+                    NODE_STATUS_UPDATE_INTERVAL
+                }
                 Err(error) => {
                     tracing::debug!(%error, "cannot update node status, retrying");
                     (last_report, reachable_since) = (None, None);
-                    NODE_STATUS_RETRY_INTERVAL
+                    backoff.next_delay()
                 }
             };
             tokio::select! {
