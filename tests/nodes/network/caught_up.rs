@@ -81,10 +81,19 @@ fn assert_first_requests_succeed(cluster: &TestCluster, pod: &str, restarts: i32
 #[test]
 fn first_requests_of_pods_succeed_after_a_power_cut() {
     let cluster = TestCluster::start("boot-requests", "--nodes 2");
+    // This pod takes the first address of node 2, which the next pod must not get after the reboot.
+    apply_manifest(
+        &cluster,
+        &FIRST_REQUESTS_POD.replace("name: NODE", "name: deleted").replace("NODE", "node2"),
+    );
+    cluster.wait_for_ready_pod("deleted");
+    cluster.run(1, "kubectl delete pod deleted");
     for node in ["node1", "node2"] {
         apply_manifest(&cluster, &FIRST_REQUESTS_POD.replace("NODE", node));
         assert_first_requests_succeed(&cluster, node, 0);
     }
+    let list_addresses = || cluster.run(1, "kubectl get pods node1 node2 -o jsonpath={..status.podIP}");
+    let addresses = list_addresses();
     for node in [1, 2] {
         cluster.run_node_actions(node, "--kill");
     }
@@ -93,6 +102,7 @@ fn first_requests_of_pods_succeed_after_a_power_cut() {
         cluster.run_node_actions(node, "--start");
         assert_first_requests_succeed(&cluster, &format!("node{node}"), 1);
     }
+    assert_eq!((list_addresses(), addresses.split(' ').count()), (addresses, 2));
 }
 
 #[test]

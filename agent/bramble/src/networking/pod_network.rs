@@ -1,8 +1,8 @@
 //! Runs the pod network of a node. Node objects provide its own pod range and the ranges and addresses of the
 //! other nodes.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Arc;
@@ -60,6 +60,8 @@ pub struct NodePodNetwork {
     pub service_namespace: ClusterIpNamespace,
     policy_enforcer: PolicyEnforcerHandle,
     pub start_gate: PodStartGate,
+    /// The kubelet can report these addresses before the network is up. The next pod takes them to the network.
+    previous_addresses: Arc<parking_lot::Mutex<BTreeMap<String, Ipv4Addr>>>,
     /// The service ranges that this node can serve, IPv4 first.
     pub service_cidrs: Vec<IpNet>,
     /// The node's IPv6 address, if it has one for clients outside the cluster.
@@ -96,6 +98,10 @@ impl proxy::BindNamespace for ServiceNamespace {
 
 #[async_trait::async_trait]
 impl kubelet::PodNetwork for NodePodNetwork {
+    fn reserve_previous_addresses(&self, addresses: BTreeMap<String, Ipv4Addr>) {
+        *self.previous_addresses.lock() = addresses;
+    }
+
     async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, PodNetworkError> {
         // Static pods start without the API. A pod that has an address is from before a restart of the agent, and runs.
         if !kubelet::is_static_pod_uid(pod_uid)
@@ -106,6 +112,7 @@ impl kubelet::PodNetwork for NodePodNetwork {
         }
         let (network, ipv4_address) = loop {
             let network = self.wait_until_up().await?;
+            network.reserve_previous_addresses(std::mem::take(&mut self.previous_addresses.lock()));
             match network.attach_pod(pod_uid, netns).await {
                 Err(NetworkError::Replaced) => {}
                 result => break (network, result?),
@@ -238,6 +245,7 @@ impl PodNetworkController {
         let service_namespace = sys::run_blocking(move || ClusterIpNamespace::open_or_create(&path)).await?;
         let pod_network = NodePodNetwork {
             network: receiver,
+            previous_addresses: Arc::default(),
             service_namespace: service_namespace.clone(),
             policy_enforcer,
             start_gate: PodStartGate::default(),

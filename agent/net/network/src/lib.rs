@@ -20,7 +20,7 @@
 //!
 //! **The kernel stores the address leases.** The alias of a pod's veth interface on the host contains the pod
 //! ID and the address. After a restart of the agent, the leases are read from the links. After a reboot there
-//! are no links, no pods and no leases. Nothing is written to disk.
+//! are no links, no pods and no leases, and a pod gets the address from its status. Nothing is written to disk.
 //!
 //! **Configuration of other programs is not changed.** The crate changes only links named `bram...`, routes
 //! and routing rules with its own protocol number, and the nf_tables tables named `bramble...`.
@@ -419,6 +419,11 @@ impl NodeNetwork {
     /// Whether packets between pods of this node pass its packet rules, which network policies need.
     pub fn isolates_pods(&self) -> bool {
         self.isolates_pods
+    }
+
+    /// Keeps each address for the pod with this ID until that pod is attached or detached.
+    pub fn reserve_previous_addresses(&self, addresses: BTreeMap<String, Ipv4Addr>) {
+        self.ipam.lock().reserve_previous_addresses(addresses);
     }
 
     /// Gives the network namespace at `netns` an `eth0` with an address of this node's pod CIDR, a default

@@ -185,6 +185,9 @@ pub type PodNetworkError = Box<dyn std::error::Error + Send + Sync>;
 /// Connects pods to the cluster's network.
 #[async_trait::async_trait]
 pub trait PodNetwork: Send + Sync + 'static {
+    /// Takes the addresses in the statuses of pods, by UID, before the first of these pods is connected. If another pod got
+    /// such an address after a reboot, it would receive the requests for the former owner until all nodes know the change.
+    fn reserve_previous_addresses(&self, _addresses: BTreeMap<String, Ipv4Addr>) {}
     /// Connects a pod's network namespace and returns the pod's IP addresses, its main address first. It returns
     /// the same addresses for a pod that is connected already.
     async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, PodNetworkError>;

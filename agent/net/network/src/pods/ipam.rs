@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
 
@@ -14,6 +15,8 @@ pub(crate) struct PodIpam {
     cidr: Ipv4Net,
     leases_by_pod_id: BTreeMap<String, Ipv4Addr>,
     used_addresses: BTreeSet<Ipv4Addr>,
+    /// The addresses that pods had before a reboot, by pod ID. Services and policies still use these addresses for a while.
+    previous_addresses: BTreeMap<String, Ipv4Addr>,
     /// The address after the last assigned one. A freed address is reused as late as possible, because other
     /// machines may still associate it with the old pod.
     next_address: u32,
@@ -29,7 +32,12 @@ impl PodIpam {
             .range(cidr.network()..=cidr.broadcast())
             .next_back()
             .map_or(0, |a| u32::from(*a) + 1);
-        Self { cidr, leases_by_pod_id, used_addresses, next_address }
+        Self { cidr, leases_by_pod_id, used_addresses, previous_addresses: BTreeMap::new(), next_address }
+    }
+
+    pub(crate) fn reserve_previous_addresses(&mut self, mut addresses: BTreeMap<String, Ipv4Addr>) {
+        addresses.retain(|_, address| self.assignable_range().contains(&u32::from(*address)));
+        self.previous_addresses.extend(addresses);
     }
 
     /// Returns the address of a pod, and whether it is new. A pod without an address inside the CIDR gets a
@@ -40,7 +48,11 @@ impl PodIpam {
         {
             return Ok((*address, false));
         }
-        let address = self.find_free_address().ok_or(NetworkError::AddressesExhausted(self.cidr))?;
+        let previous_address = self.previous_addresses.get(pod_id).copied();
+        let address = previous_address
+            .filter(|address| !self.used_addresses.contains(address))
+            .or_else(|| self.find_free_address())
+            .ok_or(NetworkError::AddressesExhausted(self.cidr))?;
         self.release_address(pod_id);
         self.leases_by_pod_id.insert(pod_id.to_owned(), address);
         self.used_addresses.insert(address);
@@ -48,18 +60,26 @@ impl PodIpam {
         Ok((address, true))
     }
 
+    /// Leaves out the network address, the gateway and the broadcast address.
+    fn assignable_range(&self) -> RangeInclusive<u32> {
+        u32::from(self.cidr.network()) + 2..=u32::from(self.cidr.broadcast()) - 1
+    }
+
+    /// Returns the previous address of another pod only if no other address is free.
     fn find_free_address(&self) -> Option<Ipv4Addr> {
-        // The network address, the gateway and the broadcast address are reserved.
-        let first = u32::from(self.cidr.network()) + 2;
-        let last = u32::from(self.cidr.broadcast()) - 1;
+        let (first, last) = self.assignable_range().into_inner();
         let start = if (first..=last).contains(&self.next_address) { self.next_address } else { first };
-        (start..=last)
+        let mut free_addresses = (start..=last)
             .chain(first..start)
             .map(Ipv4Addr::from)
-            .find(|address| !self.used_addresses.contains(address))
+            .filter(|address| !self.used_addresses.contains(address));
+        let is_unreserved =
+            |address: &Ipv4Addr| self.previous_addresses.values().all(|other| other != address);
+        free_addresses.clone().find(is_unreserved).or_else(|| free_addresses.next())
     }
 
     pub(crate) fn release_address(&mut self, pod_id: &str) {
+        self.previous_addresses.remove(pod_id);
         if let Some(address) = self.leases_by_pod_id.remove(pod_id) {
             self.used_addresses.remove(&address);
         }
@@ -106,6 +126,17 @@ mod tests {
         ipam.release_address("a");
         assert_eq!(ipam.pod_address("a"), None);
         assert_ne!(ipam.lease_address("b").unwrap().0, address);
+    }
+
+    #[test]
+    fn pod_gets_its_previous_address_and_other_pods_avoid_it() {
+        let mut ipam = PodIpam::new("10.1.3.0/29".parse().unwrap(), []);
+        let previous = [("a", 2), ("b", 3), ("twin-of-b", 3), ("gateway", 1)];
+        ipam.reserve_previous_addresses(
+            previous.map(|(id, host)| (id.into(), [10, 1, 3, host].into())).into(),
+        );
+        let pods = ["new", "b", "twin-of-b", "gateway", "last"];
+        assert_eq!(pods.map(|id| ipam.lease_address(id).unwrap().0.octets()[3]), [4, 3, 5, 6, 2]);
     }
 
     #[test]
