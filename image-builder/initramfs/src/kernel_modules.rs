@@ -1,5 +1,5 @@
-//! Loads the kernel modules of the initramfs. `/etc/modules` has their paths in the order of their
-//! dependencies.
+//! Loads the kernel modules of the initramfs. `/etc/modules` has their paths in stages, with an empty line after each
+//! stage. A module depends only on modules of earlier stages.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,16 +11,23 @@ use crate::kernel_log;
 
 const MODULE_LIST: &str = "/etc/modules";
 
-/// Loads all modules. An error is only logged, because this machine may not need the module.
+/// Loads the modules of each stage in parallel. One core would need seconds to verify their signatures.
 pub fn load_modules() {
-    let list = fs::read_to_string(MODULE_LIST).unwrap_or_default();
-    for path in module_paths(&list) {
-        match load_module(Path::new(path)) {
-            Ok(()) | Err(Errno::EXIST) => {}
-            // ENODEV: the module is for hardware that this machine does not have.
-            Err(Errno::NODEV) => {}
-            Err(error) => kernel_log::log_error(&format!("{path}: {error}")),
-        }
+    for stage in fs::read_to_string(MODULE_LIST).unwrap_or_default().split("\n\n") {
+        std::thread::scope(|scope| {
+            for path in module_paths(stage) {
+                scope.spawn(move || load_optional_module(path));
+            }
+        });
+    }
+}
+
+/// An error is only logged, because this machine may not need the module.
+fn load_optional_module(path: &str) {
+    match load_module(Path::new(path)) {
+        // ENODEV: the module is for hardware that this machine does not have.
+        Ok(()) | Err(Errno::EXIST | Errno::NODEV) => {}
+        Err(error) => kernel_log::log_error(&format!("{path}: {error}")),
     }
 }
 

@@ -113,7 +113,7 @@ fn run_in_new_root(command: &[&str], watchdog: &Watchdog) -> Result<i32> {
         if Instant::now() > deadline {
             bail!("{name} did not finish within 15 minutes");
         }
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

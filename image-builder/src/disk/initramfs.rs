@@ -25,12 +25,15 @@ pub fn build_initramfs(
     tree.insert("init", FileNode::file(init, 0o755))?;
     let mut list = String::new();
     if let Some(ModuleSelection { modules, initramfs, .. }) = selection {
-        for file in initramfs {
-            let bytes = read_module_file(root, &modules.module_path(file))?;
-            let uncompressed_name = file.split(".ko").next().unwrap_or(file);
-            let path = format!("lib/modules/{}/{uncompressed_name}.ko", modules.version);
-            list += &format!("/{path}\n");
-            tree.insert(&path, FileNode::file(bytes, 0o644))?;
+        for stage in modules.load_stages(initramfs) {
+            for file in stage {
+                let bytes = read_module_file(root, &modules.module_path(file))?;
+                let uncompressed_name = file.split(".ko").next().unwrap_or(file);
+                let path = format!("lib/modules/{}/{uncompressed_name}.ko", modules.version);
+                list += &format!("/{path}\n");
+                tree.insert(&path, FileNode::file(bytes, 0o644))?;
+            }
+            list.push('\n');
         }
     }
     tree.insert("etc/modules", FileNode::file(list.into_bytes(), 0o644))?;

@@ -125,6 +125,26 @@ impl KernelModules {
         order
     }
 
+    /// Divides the result of [`Self::load_order`] into stages. A module depends only on modules of earlier stages.
+    pub fn load_stages<'a>(&self, load_order: &[&'a str]) -> Vec<Vec<&'a str>> {
+        let mut stages: Vec<Vec<&str>> = Vec::new();
+        for file in load_order {
+            let has_dependency =
+                |stage: &Vec<&str>| self.dependencies_of(file).any(|other| stage.contains(&other));
+            let index = stages.iter().rposition(has_dependency).map_or(0, |index| index + 1);
+            match stages.get_mut(index) {
+                Some(stage) => stage.push(file),
+                None => stages.push(vec![file]),
+            }
+        }
+        stages
+    }
+
+    fn dependencies_of(&self, file: &str) -> impl Iterator<Item = &str> {
+        let lists = [self.soft_dependencies.get(&module_name_of_file(file)), self.dependencies.get(file)];
+        lists.into_iter().flatten().flatten().map(String::as_str)
+    }
+
     /// Adds a file after its dependencies. Each file is visited once, which limits the recursion.
     fn visit_dependencies_first<'a>(
         &'a self,
@@ -133,9 +153,7 @@ impl KernelModules {
         order: &mut Vec<&'a str>,
     ) {
         if visited_files.insert(file) {
-            let soft_dependencies =
-                self.soft_dependencies.get(&module_name_of_file(file)).into_iter().flatten();
-            for dependency in soft_dependencies.chain(self.dependencies.get(file).into_iter().flatten()) {
+            for dependency in self.dependencies_of(file) {
                 self.visit_dependencies_first(dependency, visited_files, order);
             }
             order.push(file);
@@ -267,6 +285,15 @@ mod tests {
         for name in ["etx4", "sound/**", "net/*"] {
             assert_eq!(modules.find_module_files(name), Err(UnknownModule(name.to_owned())));
         }
+    }
+
+    #[test]
+    fn module_is_in_the_first_stage_after_its_dependencies() {
+        let modules = test_modules();
+        let stages = modules.load_stages(&modules.load_order(modules.find_module_files("ext4").unwrap()));
+        let names =
+            |stage: &Vec<&str>| stage.iter().copied().map(module_name_of_file).collect::<Vec<_>>().join(" ");
+        assert_eq!(stages.iter().map(names).collect::<Vec<_>>(), ["crc32c_generic crc16 jbd2", "ext4"]);
     }
 
     #[test]

@@ -226,8 +226,8 @@ pub struct RecipeOverlay {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecipeInitramfs {
-    /// Names of modules, which are added with their dependencies. `/etc/modules` lists them uncompressed
-    /// (`/lib/modules/VERSION/x.ko`), one per line, in the order in which finit_module(2) can load them.
+    /// Names of modules, which are added with their dependencies. `/init` loads a module after its dependencies,
+    /// and at the same time as other modules.
     #[serde(default)]
     pub modules: Vec<Spanned<String>>,
 }
