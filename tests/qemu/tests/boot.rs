@@ -27,6 +27,11 @@ fn smoke_virt_master_is_ready_after_reboot() -> Result<()> {
     guest.power_on()?;
     let boot_duration = guest.wait_for_shell()?;
     println!("a shell after {boot_duration:?}");
+    // kubectl would take one of the two emulated processors from the agent, whose start is measured below.
+    guest.run_successfully(
+        "while test -e /var/lib/bramble-first-boot/setup.json; do sleep 2; done",
+        8 * MINUTE,
+    )?;
     check_system_is_healthy(&mut guest)?;
     let size = guest.run_successfully("df -BM --output=size /data | tail -1", MINUTE)?;
     let megabytes: u64 = size.trim().trim_end_matches('M').parse()?;
