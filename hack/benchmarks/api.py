@@ -67,12 +67,15 @@ class ApiBenchmark:
             self.results.add(f"peak memory {state}, MiB", side, usage["peak"])
 
 
+def first_node() -> ApiServer:
+    credentials = list(lab.ApiClient().files.values())
+    return ApiServer(f"{lab.CLUSTER.name}-n1", f"{lab.node_address(1)}:6443", credentials, lab.agent_processes()[1])
+
+
 @contextmanager
 def new_servers(agent: str | None) -> Generator[dict[str, ApiServer]]:
     with lab.temporary_cluster(agent, "--nodes", "1", "--no-workload"), upstream.running_control_plane() as peer:
-        credentials = list(lab.ApiClient().files.values())
-        node = ApiServer(f"{lab.CLUSTER.name}-n1", f"{lab.node_address(1)}:6443", credentials, lab.agent_processes()[1])
-        yield {BRAMBLE: node, UPSTREAM: peer}
+        yield {BRAMBLE: first_node(), UPSTREAM: peer}
 
 
 def measure_disk_sync_rate() -> float:

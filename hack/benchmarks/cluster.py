@@ -60,7 +60,7 @@ def measure_idle_usage(groups: dict[str, list[int]]) -> dict[str, dict[str, floa
 
 def measure_memory(rounds: int) -> str:
     """Three nodes with one small workload, and [upstream's control plane](#method) without nodes, during the same rounds of 20 s
-    without requests. A node's figures are those of its agent and its service forwarder, so they include the kubelet and the
+    without requests. A node's figures cover its agent and its service forwarder, so they include the kubelet and the
     container runtime, which upstream's do not. The leader also runs the controllers and the scheduler. Memory is the sum of the
     processes' RSS."""
     versions, results = upstream.install(), Comparison()

@@ -67,7 +67,7 @@ def measure_boots() -> dict[str, float]:
 
 
 def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
-    """Sizes of the newest card images, and boots in QEMU. Times are those of full emulation on this machine, not of a Pi. Idle
+    """Sizes of the newest card images, and boots in QEMU. The times are from full emulation on this machine, not from a Pi. Idle
     memory is the output of `free` on raspi3b."""
     lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []

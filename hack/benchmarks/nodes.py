@@ -320,7 +320,7 @@ def measure_nodes(args: argparse.Namespace) -> tuple[str, list[str]]:
     a time. The lost nodes include a minority of the voters, and their pods are replaced after the default 15 s.
 
     All nodes share the cores of one machine, so times grow with the work that real nodes would do in parallel. Voters have a
-    higher CPU weight. The leader's figures are those of its agent, and memory is RSS."""
+    higher CPU weight. The leader's figures cover only its agent, and memory is RSS."""
     node_counts = sorted(set(args.node_counts or DEFAULT_NODE_COUNTS))
     if any(count not in VALID_NODE_COUNTS for count in node_counts):
         sys.exit(f"--nodes must be from {VALID_NODE_COUNTS[0]} to {VALID_NODE_COUNTS[-1]}")

@@ -51,17 +51,6 @@ TOTAL_ROW = "**total with the crash loop and silent applications**"
 LOGGING_ROW = f"**total without the crash loop, if each application logs a line every {REQUEST_INTERVAL} s**"
 
 
-def create_application(api: NodeApi, name: str) -> None:
-    metadata = {"metadata": {"name": name}}
-    spec: dict[str, Any] = workloads.web_pod_spec() | {"nodeName": f"node{APPLICATION_NODES[name]}"}
-    api.request("POST", f"{CORE_API}/configmaps", metadata | {"data": {"settings": "colour=green"}})
-    api.request("POST", f"{CORE_API}/secrets", metadata | {"stringData": {"password": name}})
-    api.request("POST", f"{CORE_API}/services", workloads.service(name))
-    spec["volumes"] = [{"name": "settings", "configMap": {"name": name}}, {"name": "secret", "secret": {"secretName": name}}]
-    spec["containers"][0]["volumeMounts"] = [{"name": volume, "mountPath": f"/{volume}"} for volume in ("settings", "secret")]
-    api.request("POST", DEPLOYMENTS, workloads.deployment(name, spec))
-
-
 def create_crash_loop(api: NodeApi) -> None:
     crash = workloads.shell_pod_spec(f"echo cannot connect to the database; sleep {CRASH_SECONDS}; exit 1")
     api.request("POST", DEPLOYMENTS, workloads.deployment("crash", crash | {"nodeName": f"node{CRASH_LOOP_NODE}"}))
@@ -69,8 +58,8 @@ def create_crash_loop(api: NodeApi) -> None:
 
 def create_applications(api: NodeApi) -> None:
     api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
-    for name in APPLICATION_NODES:
-        create_application(api, name)
+    for name, node in APPLICATION_NODES.items():
+        workloads.create_application(api, name, workloads.web_pod_spec() | {"nodeName": f"node{node}"})
     for name in APPLICATION_NODES:
         api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
 
@@ -181,7 +170,7 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     104 KB for each restart. A trace of the blocks shows where the writes of a restart come from:
 
     * The container's log, exit code and other files have 24 KiB.
-    * Creating these files and deleting those of an earlier run changes about 17 blocks of metadata. ext4 writes each block to its
+    * Creating these files and deleting an earlier run's files changes about 17 blocks of metadata. ext4 writes each block to its
       journal and then to its place, which takes about 150 KiB. Files on tmpfs would avoid this, but a power cut would then lose
       the exit code and the log of the crash.
     * Every voter stores two events, and two statuses each of the pod, its ReplicaSet and its Deployment: 26 KiB.

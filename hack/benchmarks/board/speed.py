@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from benchmarks.board import helm_chart, workloads
+from benchmarks.board import helm_chart, power_cut, workloads
 from benchmarks.board.connection import NodeApi, StepError, bramble_api, entered_lan, read_metric
 from benchmarks.board.control_planes import compare_control_planes, record_step
+from benchmarks.board.power_cut import NODES
 from benchmarks.board.workloads import DEPLOYMENTS, PODS
 from benchmarks.clients.large_image import push_image
 from benchmarks.faults import failover
@@ -17,7 +18,6 @@ from benchmarks.harness import lab, upstream
 from benchmarks.harness.report import BRAMBLE, Comparison
 
 MAX_ROUNDS = 5
-NODES = (1, 2, 3)
 REPLICAS = 6
 IMAGE_FILES, IMAGE_FILE_BYTES = 1000, 32_000
 CARD_TEST_BYTES, CARD_TEST_SYNCS = 10_000_000, 100
@@ -111,7 +111,10 @@ def measure_board(args: argparse.Namespace) -> tuple[str, list[str]]:
     * A **cold start** reads the programs and the state from the card, and ends when a write and a list of all pods have
       succeeded. Upstream starts only etcd and kube-apiserver for it.
     * A **pod start** ends with the phase Running. The **pull** adds a gzip layer of 19 MB that unpacks to 1,000 files and 32 MB.
-    * The **rollout** replaces nginx pods with the default strategy. Their readiness probe runs every second."""
+    * The **rollout** replaces nginx pods with the default strategy. Their readiness probe runs every second.
+    * In the **power cut**, all agents start at the same moment with an empty page cache. The time excludes
+      [the boot of the system](#card-images). Each site is one nginx pod with an Ingress, a ConfigMap, a Secret, and probes with
+      the default period. Three sites have a local volume with a copy. Visitors use the cluster address."""
     if not helm_chart.HELM.exists():
         sys.exit(f"{helm_chart.HELM} is missing; run hack/setup --test")
     versions, results, rounds = upstream.install(), Comparison(), min(args.rounds, MAX_ROUNDS)
@@ -121,4 +124,8 @@ def measure_board(args: argparse.Namespace) -> tuple[str, list[str]]:
         compare_control_planes(results, rounds)
     with lab.temporary_cluster(args.bin, *options):
         measure_three_nodes(results, rounds)
+    with lab.temporary_cluster(args.bin, *options):
+        power_cut.create_sites()
+        for _ in range(rounds):
+            record_step(results, power_cut.ROW, BRAMBLE, power_cut.measure_power_cut)
     return f"{results.format_table()}\n\n{versions}\n{limits}", [row for row, side in results.failures if side == BRAMBLE]

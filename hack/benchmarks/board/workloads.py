@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from benchmarks.board.connection import NodeApi
+
 CORE_API = "/api/v1/namespaces/default"
 PODS = f"{CORE_API}/pods"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
@@ -35,6 +37,22 @@ def deployment(name: str, pod_spec: dict[str, Any], replicas: int = 1) -> dict[s
 
 def service(name: str) -> dict[str, Any]:
     return {"metadata": {"name": name}, "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}
+
+
+def add_volume(pod_spec: dict[str, Any], path: str, volume: dict[str, Any]) -> None:
+    pod_spec.setdefault("volumes", []).append(volume)
+    pod_spec["containers"][0].setdefault("volumeMounts", []).append({"name": volume["name"], "mountPath": path})
+
+
+def create_application(api: NodeApi, name: str, pod_spec: dict[str, Any]) -> None:
+    """Creates a Deployment with a Service, a Secret, and a ConfigMap whose page contains the application's name."""
+    metadata = {"metadata": {"name": name}}
+    api.request("POST", f"{CORE_API}/configmaps", metadata | {"data": {"index.html": name}})
+    api.request("POST", f"{CORE_API}/secrets", metadata | {"stringData": {"password": name}})
+    api.request("POST", f"{CORE_API}/services", service(name))
+    add_volume(pod_spec, "/var/www/html", {"name": "page", "configMap": {"name": name}})
+    add_volume(pod_spec, "/secret", {"name": "secret", "secret": {"secretName": name}})
+    api.request("POST", DEPLOYMENTS, deployment(name, pod_spec))
 
 
 def is_running(pod: Any) -> bool:

@@ -70,12 +70,13 @@ def reserved_cluster() -> Generator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             sys.exit(f"another benchmark uses the cluster {CLUSTER.name}: wait for it, or select another name with --name")
-        run_command("hack/down", "--name", CLUSTER.name)
+        removal = ("hack/down", "--name", CLUSTER.name)
+        run_command(*removal)
         try:
             yield
         finally:
             if "BRAMBLE_KEEP_LAB" not in os.environ:
-                run_command("hack/down", "--name", CLUSTER.name)
+                run_command(*removal)
 
 
 @contextmanager

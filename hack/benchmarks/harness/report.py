@@ -6,8 +6,6 @@ import os
 import platform
 import re
 import statistics
-import time
-import tomllib
 from pathlib import Path
 
 from benchmarks.harness.lab import REPO, first_match, run_command
@@ -18,6 +16,9 @@ Results = dict[str, list[float]]
 DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3", "files": 1_000_000}
 # The sides of a comparison.
 BRAMBLE, UPSTREAM = "Bramble", "upstream"
+RESULTS_PAGE = REPO / "docs/reference/benchmarks.md"
+# The commit and the machine follow these words, at the top of the page and in a section.
+COMMON_ORIGIN, MEASURED = "Unless a section says otherwise, its results were measured", "measured these results"
 
 
 def format_table(results: Results) -> str:
@@ -47,18 +48,19 @@ def format_spread(values: list[float]) -> str:
 
 
 class Comparison:
-    """The values of Bramble and of upstream in each row, one for each round."""
+    """The values of Bramble and of a peer in each row, one for each round."""
 
-    def __init__(self) -> None:
+    def __init__(self, peer: str = UPSTREAM) -> None:
+        self.peer = peer
         self.rows: dict[str, Results] = {}
         # The reason for each row and side whose measurement failed.
         self.failures: dict[tuple[str, str], str] = {}
 
     def add(self, name: str, side: str, value: float) -> None:
-        self.rows.setdefault(name, {BRAMBLE: [], UPSTREAM: []})[side].append(value)
+        self.rows.setdefault(name, {BRAMBLE: [], self.peer: []})[side].append(value)
 
     def add_failure(self, name: str, side: str, reason: str) -> None:
-        self.rows.setdefault(name, {BRAMBLE: [], UPSTREAM: []})
+        self.rows.setdefault(name, {BRAMBLE: [], self.peer: []})
         self.failures[name, side] = " ".join(reason.replace("|", " ").split())
 
     def format_cell(self, name: str, side: str) -> str:
@@ -68,13 +70,15 @@ class Comparison:
         failure = f"failed in round {len(values) + 1}: {self.failures[name, side]}"
         return f"{format_spread(values)}; {failure}" if values else failure
 
+    def ratios(self, name: str) -> list[float]:
+        ours, theirs = self.rows[name][BRAMBLE], self.rows[name][self.peer]
+        return [own / other for own, other in zip(ours, theirs, strict=False)] if all(theirs) else []
+
     def format_table(self) -> str:
-        lines = ["| median (min to max) | Bramble | upstream | Bramble / upstream | rounds |", "|---|---|---|---|---|"]
+        lines = [f"| median (min to max) | Bramble | {self.peer} | Bramble / {self.peer} | rounds |", "|---|---|---|---|---|"]
         for name, sides in self.rows.items():
-            ours, theirs = sides[BRAMBLE], sides[UPSTREAM]
-            ratios = [own / other for own, other in zip(ours, theirs, strict=False)] if all(theirs) else []
-            cells = (self.format_cell(name, BRAMBLE), self.format_cell(name, UPSTREAM), format_spread(ratios))
-            lines.append(f"| {name} | {' | '.join(cells)} | {len(ours)} |")
+            cells = (self.format_cell(name, BRAMBLE), self.format_cell(name, self.peer), format_spread(self.ratios(name)))
+            lines.append(f"| {name} | {' | '.join(cells)} | {len(sides[BRAMBLE])} |")
         return "\n".join(lines)
 
 
@@ -84,13 +88,10 @@ def is_release_build(program: str | None) -> bool:
 
 
 def describe_build(name: str, args: argparse.Namespace) -> str:
-    if name == "loop":
-        return "Profile `dev`."
+    """Empty for the builds that the page's section on the method describes."""
     if not is_release_build(args.bin):
-        return f"Not the profile `release`: {args.bin}."
-    profile = tomllib.loads((REPO / "Cargo.toml").read_text())["profile"]["release"]
-    client = " The load generator was given with `--client`." if args.client and name in ("api", "dns") else ""
-    return f"Profile `release` (opt-level {profile['opt-level']}, {profile['lto']} LTO).{client}"
+        return f"\nThe agent {args.bin} does not have the profile `release`."
+    return "\nThe load generator was given with `--client`." if args.client and name in ("api", "baseline", "dns") else ""
 
 
 def describe_commit() -> str:
@@ -108,6 +109,7 @@ def describe_machine() -> str:
 # Titles of the sections in docs/reference/benchmarks.md. By default, the title is the name of the benchmark.
 SECTION_TITLES = {
     "board": "On the model of a Pi 3",
+    "baseline": "Comparison with the previous release",
     "daily-writes": "Writes per day",
     "nodes": "Nodes",
     "memory": "Memory and CPU",
@@ -134,8 +136,8 @@ SECTION_TITLES = {
 # The rows of the summary in README.md. Each shows Bramble's median in a row of `hack/bench board`, with a unit.
 SUMMARY_ROWS = {
     "memory that Bramble uses on an idle node with the control plane": ("idle memory, MiB", " MiB"),
-    "time until three nodes accept changes again after their leader dies": (
-        "three nodes: leader killed -> write acknowledged, s",
+    "time until ten sites on three nodes answer after a power cut, once Linux has booted": (
+        "three nodes: power returns -> ten sites answer, s",
         " s",
     ),
 }
@@ -178,22 +180,30 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
     return " ".join(["hack/bench", name, *options])
 
 
+def state_origin_once(text: str) -> str:
+    """Moves the commit and the machine of most sections to the top of the page. The other sections name their own."""
+    old_origin = first_match(rf"{COMMON_ORIGIN}\n(.*)", text)
+    text = text.replace(f"{MEASURED}.", f"{MEASURED} {old_origin}")
+    new_origin = statistics.mode(re.findall(rf"{MEASURED} (.*)", text))
+    text = text.replace(f"{MEASURED} {new_origin}", f"{MEASURED}.")
+    return text.replace(f"{COMMON_ORIGIN}\n{old_origin}", f"{COMMON_ORIGIN}\n{new_origin}")
+
+
 def publish_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
     """Prints the section of a benchmark. With --write, also puts it into its page and updates README.md."""
-    origin = (
-        f"`{describe_command(name, args)}` at commit {describe_commit()} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
-    )
+    origin = f"`{describe_command(name, args)}` {MEASURED} at commit {describe_commit()} on {describe_machine()}."
     title = SECTION_TITLES.get(name, name)
     if name == "failover" and args.load:
         title += " under load"
         description = f"As [without load](#failover), while {args.load} busy loops run on the three nodes together."
-    if name in ("board", "daily-writes", "noisy-clients") and args.board != DEFAULT_OPTIONS["board"]:
+    if name in ("board", "baseline", "daily-writes", "noisy-clients") and args.board != DEFAULT_OPTIONS["board"]:
         title += f" ({args.board})"
-    body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
+    body = f"\n{inspect.cleandoc(description)}\n\n{origin}{describe_build(name, args)}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
     if not args.write:
         return
-    replace_section(REPO / ("CONTRIBUTING.md" if name == "loop" else "docs/reference/benchmarks.md"), title, body)
+    replace_section(REPO / "CONTRIBUTING.md" if name == "loop" else RESULTS_PAGE, title, body)
+    RESULTS_PAGE.write_text(state_origin_once(RESULTS_PAGE.read_text()))
     if title == SECTION_TITLES["board"]:
         readme = REPO / "README.md"
         readme.write_text(update_summary(readme.read_text(), table))

@@ -14,7 +14,6 @@ from benchmarks.harness.conda_programs import install_conda_packages
 from benchmarks.harness.lab import REPO, first_match, in_lan, run_command
 
 PREFIX = REPO / "out/tools/upstream"
-PACKAGES = ("kubernetes-server>=1.34", "etcd>=3.4")
 # The programs listen on the loopback interface of the cluster's network namespace `lan`, where these ports are free.
 API_ADDRESS = "127.0.0.1:6443"
 ETCD_URL, ETCD_PEER_URL = "http://127.0.0.1:2379", "http://127.0.0.1:2380"
@@ -40,11 +39,18 @@ class ApiServer(NamedTuple):
     pids: list[int]
 
 
+def install_etcd() -> Path:
+    """kube-apiserver serves lists from its cache only with etcd 3.5.13 or later, which Debian 13 has."""
+    run_command("hack/setup", "--etcd")
+    return REPO / "out/tools/debian-13/etcd"
+
+
 def install() -> str:
     """Installs the packages into out/tools, unless they are there. Returns a sentence with their versions."""
     if not shutil.which("openssl"):
         sys.exit("openssl not found; run apt-get install openssl")
-    install_conda_packages(PREFIX, *PACKAGES)
+    install_conda_packages(PREFIX, "kubernetes-server>=1.34")
+    run_command("install", "--compare", install_etcd(), PREFIX / "bin/etcd")
     kubernetes, etcd = (
         first_match(r"(\d+\.\d+\.\d+)", run_command(PREFIX / "bin" / program, "--version"))
         for program in ("kube-apiserver", "etcd")

@@ -13,9 +13,9 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import run_command
 from benchmarks.harness.programs import measured_program
+from benchmarks.harness.upstream import install_etcd
 
 CLIENT_COUNTS = (1, 8, 64)
 ROUNDS = 7
@@ -72,7 +72,7 @@ def wait_until_listening(port: int, program: str) -> None:
 @contextlib.contextmanager
 def run_etcd(directory: Path) -> Generator[str]:
     """Runs etcd with a new data directory and yields its address."""
-    program, port = unpack_program("etcd-server", "etcd"), free_port()
+    program, port = install_etcd(), free_port()
     client_url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
     command = [program, "--data-dir", directory, "--logger", "zap", "--log-level", "error"]
     command += ["--listen-client-urls", client_url, "--advertise-client-urls", client_url, "--listen-peer-urls", peer_url]
@@ -88,7 +88,7 @@ def run_commits(program: Path, address: str, clients: int, commits: int) -> Resu
 
 
 def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Commits of 500 bytes per second, each on disk before the response, next to `etcd-server` of Debian on the same file system.
+    """Commits of 500 bytes per second, each on disk before the response, next to etcd 3.5 of Debian 13 on the same file system.
     The same client sends the same gRPC requests without TLS to etcd and to a minimal server in front of Bramble's store, in turn.
     The ratio is that of two runs which follow each other."""
     program = measured_program("store-bench", args.bin)

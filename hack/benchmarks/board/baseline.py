@@ -1,0 +1,84 @@
+"""Compares this version with the previous release."""
+
+import argparse
+import statistics
+import time
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from benchmarks import api
+from benchmarks.board import power_cut
+from benchmarks.board.control_planes import record_step
+from benchmarks.harness import lab
+from benchmarks.harness.programs import load_generator
+from benchmarks.harness.report import BRAMBLE, Comparison
+
+PREVIOUS = "previous release"
+MAX_ROUNDS = 7
+MAX_POWER_CUTS = 3
+# A median ratio that is worse by less than this factor can be noise.
+TOLERANCE = 1.1
+
+
+@contextmanager
+def selected_cluster(side: str) -> Generator[None]:
+    name = lab.CLUSTER.name
+    lab.CLUSTER.name = name if side == BRAMBLE else f"{name}-old"
+    try:
+        yield
+    finally:
+        lab.CLUSTER.name = name
+
+
+@contextmanager
+def both_clusters(agents: dict[str, str | None], *options: str) -> Generator[None]:
+    with ExitStack() as stack:
+        for side, agent in agents.items():
+            with selected_cluster(side):
+                stack.enter_context(lab.temporary_cluster(agent, "--no-workload", *options))
+        yield
+
+
+def compare_api(results: Comparison, client: Path, rounds: int) -> None:
+    benchmark = api.ApiBenchmark(client, {}, results)
+    for side in (BRAMBLE, PREVIOUS):
+        with selected_cluster(side):
+            benchmark.servers[side] = api.first_node()
+    # The cluster that was created first must not have had more time to free its memory.
+    time.sleep(api.MEMORY_DELAY)
+    benchmark.measure_memory("of an idle node")
+    benchmark.run_steps("delete", "create", "delete", "create-parallel", "read", rounds=rounds)
+    benchmark.measure_memory("with 1,000 pods")
+
+
+def compare_power_cuts(results: Comparison, rounds: int) -> None:
+    for side in (BRAMBLE, PREVIOUS):
+        with selected_cluster(side):
+            power_cut.create_sites()
+    for number in range(rounds):
+        for side in sorted((BRAMBLE, PREVIOUS), reverse=number % 2 == 1):
+            with selected_cluster(side):
+                record_step(results, power_cut.ROW, side, power_cut.measure_power_cut)
+
+
+def has_fallen_behind(results: Comparison, row: str) -> bool:
+    if (row, BRAMBLE) in results.failures or not results.ratios(row):
+        return True
+    ratio = statistics.median(results.ratios(row))
+    return (1 / ratio if row.endswith("1/s") else ratio) > TOLERANCE
+
+
+def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
+    """This version and the previous release take turns in the first steps of the [API benchmark](#api), and in the
+    [power cut of three modelled boards](#on-the-model-of-a-pi-3). The benchmark fails if a median ratio is more than
+    10 % worse."""
+    previous = lab.run_command("hack/old-agent", "--release").strip()
+    agents, client = {BRAMBLE: args.bin, PREVIOUS: previous}, load_generator("api-bench", args.client)
+    results = Comparison(peer=PREVIOUS)
+    with both_clusters(agents, "--nodes", "1"):
+        compare_api(results, client, min(args.rounds, MAX_ROUNDS))
+    with both_clusters(agents, "--board", args.board):
+        compare_power_cuts(results, min(args.rounds, MAX_POWER_CUTS))
+    table = f"{results.format_table()}\n\nThe previous release is commit {Path(previous).parents[1].name[:8]}."
+    return table, [row for row in results.rows if has_fallen_behind(results, row)]
