@@ -70,8 +70,14 @@ pub async fn run_probes(
     let age = || initial_age + start.elapsed();
     let run_periodically = async |kind: ProbeType, spec: Option<ProbeSpec>| {
         let Some(spec) = spec else { return };
-        let probe = || run_and_count_probe(&target, kind, &spec);
-        repeat_probe(kind, &spec, age, probe, |result| report(kind, result)).await;
+        let count_and_report = |result: Result<_, _>, duration| {
+            let uid = target.pod.metadata.uid.as_deref().unwrap_or_default();
+            if let Some(counters) = target.node.probe_counters(uid, &target.container.name, kind) {
+                counters.observe(result.is_ok(), duration);
+            }
+            report(kind, result);
+        };
+        repeat_probe(kind, &spec, age, || run_probe_once(&target, &spec), count_and_report).await;
     };
     run_periodically(ProbeType::Startup, target.container.startup_probe.clone().filter(|_| !has_started))
         .await;
@@ -125,20 +131,6 @@ pub enum ProbeError {
     NotServing,
     #[error("service unhealthy: rpc failed")]
     Rpc(#[from] GrpcError),
-}
-
-async fn run_and_count_probe(
-    target: &ProbeTarget,
-    kind: ProbeType,
-    spec: &ProbeSpec,
-) -> Result<Option<String>, ProbeError> {
-    let started_at = Instant::now();
-    let result = run_probe_once(target, spec).await;
-    let uid = target.pod.metadata.uid.as_deref().unwrap_or_default();
-    if let Some(counters) = target.node.probe_counters(uid, &target.container.name, kind) {
-        counters.observe(result.is_ok(), started_at.elapsed());
-    }
-    result
 }
 
 /// Runs a probe. A probe that succeeds can return a warning.

@@ -16,14 +16,17 @@ const MIN_EXTRA_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// An extra attempt waits for the container's age divided by this number. With the default period, a container that never
 /// becomes ready gets fewer than 20 extra attempts.
 const AGE_DIVISOR: u32 = 4;
+/// An extra attempt also waits this many times as long as the last attempt took. A slow command would otherwise take
+/// the processor from the starting application.
+const DURATION_FACTOR: u32 = 4;
 
-/// Passes the results that count to `report`. Only a startup probe ends, with its first success.
+/// Passes the results that count to `report`, with their durations. Only a startup probe ends, with its first success.
 pub(super) async fn repeat_probe<T, E, F: Future<Output = Result<T, E>>>(
     kind: ProbeType,
     spec: &ProbeSpec,
     container_age: impl Fn() -> Duration,
     probe: impl Fn() -> F,
-    mut report: impl FnMut(Result<T, E>),
+    mut report: impl FnMut(Result<T, E>, Duration),
 ) {
     let initial_delay = positive_seconds(spec.initial_delay_seconds).unwrap_or_default();
     let period = positive_seconds(spec.period_seconds).unwrap_or(DEFAULT_PROBE_PERIOD);
@@ -31,16 +34,18 @@ pub(super) async fn repeat_probe<T, E, F: Future<Output = Result<T, E>>>(
     let (mut next_period, mut has_extra_attempts) = (Instant::now(), kind != ProbeType::Liveness);
     loop {
         let (started_at, result) = (Instant::now(), probe().await);
-        let has_succeeded = result.is_ok();
+        let (has_succeeded, duration) = (result.is_ok(), started_at.elapsed());
         if has_succeeded || started_at >= next_period {
-            report(result);
+            report(result, duration);
             next_period = started_at + period;
         }
         if has_succeeded && kind == ProbeType::Startup {
             return;
         }
         has_extra_attempts &= !has_succeeded;
-        let extra_attempt = Instant::now() + MIN_EXTRA_ATTEMPT_DELAY.max(container_age() / AGE_DIVISOR);
+        let delay =
+            MIN_EXTRA_ATTEMPT_DELAY.max(container_age() / AGE_DIVISOR).max(duration * DURATION_FACTOR);
+        let extra_attempt = Instant::now() + delay;
         sleep_until(if has_extra_attempts { extra_attempt.min(next_period) } else { next_period }).await;
     }
 }
@@ -62,7 +67,7 @@ mod tests {
             let time = start.elapsed().as_millis();
             std::future::ready(if healthy.contains(&time) { Ok(time) } else { Err(time) })
         };
-        let probes = repeat_probe(kind, &spec, || start.elapsed(), probe, |result| results.push(result));
+        let probes = repeat_probe(kind, &spec, || start.elapsed(), probe, |result, _| results.push(result));
         let _ = tokio::time::timeout(Duration::from_secs(35), probes).await;
         (results, attempts.get())
     }
