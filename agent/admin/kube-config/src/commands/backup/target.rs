@@ -56,8 +56,8 @@ fn identify_disk(device: &str) -> Result<String> {
         .with_context(|| format!("cannot read {device} (`lsblk -f` lists the disks)"))?;
     data_disk::read_file_system_uuid(Path::new(device))?.with_context(|| {
         format!(
-            "{device} has no file system: name a partition from `lsblk -f`, or erase the disk with \
-             `mkfs.ext4 {device}`"
+            "{device} has no file system: name a partition from `lsblk -f`, or, if the disk has no partitions \
+             and no data, format it with `mkfs.ext4 {device}`"
         )
     })
 }
