@@ -17,7 +17,7 @@ from benchmarks.harness.report import BRAMBLE, Comparison
 PREVIOUS = "previous release"
 MAX_ROUNDS = 7
 MAX_POWER_CUTS = 3
-# A median ratio that is worse by less than this factor can be noise.
+# Differences up to this factor can be noise.
 TOLERANCE = 1.1
 
 
@@ -63,6 +63,7 @@ def compare_power_cuts(results: Comparison, rounds: int) -> None:
 
 
 def has_fallen_behind(results: Comparison, row: str) -> bool:
+    """A row that could not be compared also fails the benchmark."""
     if (row, BRAMBLE) in results.failures or not results.ratios(row):
         return True
     ratio = statistics.median(results.ratios(row))
