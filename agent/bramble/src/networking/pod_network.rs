@@ -60,7 +60,7 @@ pub struct NodePodNetwork {
     pub service_namespace: ClusterIpNamespace,
     policy_enforcer: PolicyEnforcerHandle,
     pub start_gate: PodStartGate,
-    /// The kubelet can report these addresses before the network is up. The next pod takes them to the network.
+    /// The kubelet can report these addresses before the network is up. `attach` passes them to the network.
     previous_addresses: Arc<parking_lot::Mutex<BTreeMap<String, Ipv4Addr>>>,
     /// The service ranges that this node can serve, IPv4 first.
     pub service_cidrs: Vec<IpNet>,
@@ -112,7 +112,7 @@ impl kubelet::PodNetwork for NodePodNetwork {
         }
         let (network, ipv4_address) = loop {
             let network = self.wait_until_up().await?;
-            network.reserve_previous_addresses(std::mem::take(&mut self.previous_addresses.lock()));
+            network.reserve_previous_addresses(self.previous_addresses.lock().clone());
             match network.attach_pod(pod_uid, netns).await {
                 Err(NetworkError::Replaced) => {}
                 result => break (network, result?),

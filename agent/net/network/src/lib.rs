@@ -421,7 +421,7 @@ impl NodeNetwork {
         self.isolates_pods
     }
 
-    /// Keeps each address for the pod with this ID until that pod is attached or detached.
+    /// Keeps each address for the pod with this ID, as long as other pods find a free address.
     pub fn reserve_previous_addresses(&self, addresses: BTreeMap<String, Ipv4Addr>) {
         self.ipam.lock().reserve_previous_addresses(addresses);
     }

@@ -185,7 +185,7 @@ pub type PodNetworkError = Box<dyn std::error::Error + Send + Sync>;
 /// Connects pods to the cluster's network.
 #[async_trait::async_trait]
 pub trait PodNetwork: Send + Sync + 'static {
-    /// Takes the addresses in the statuses of pods, by UID, before the first of these pods is connected. If another pod got
+    /// Reserves the addresses in the statuses of pods, by UID, before the first of these pods is connected. If another pod got
     /// such an address after a reboot, it would receive the requests for the former owner until all nodes know the change.
     fn reserve_previous_addresses(&self, _addresses: BTreeMap<String, Ipv4Addr>) {}
     /// Connects a pod's network namespace and returns the pod's IP addresses, its main address first. It returns

@@ -37,7 +37,7 @@ impl PodIpam {
 
     pub(crate) fn reserve_previous_addresses(&mut self, mut addresses: BTreeMap<String, Ipv4Addr>) {
         addresses.retain(|_, address| self.assignable_range().contains(&u32::from(*address)));
-        self.previous_addresses.extend(addresses);
+        self.previous_addresses = addresses;
     }
 
     /// Returns the address of a pod, and whether it is new. A pod without an address inside the CIDR gets a
@@ -79,7 +79,6 @@ impl PodIpam {
     }
 
     pub(crate) fn release_address(&mut self, pod_id: &str) {
-        self.previous_addresses.remove(pod_id);
         if let Some(address) = self.leases_by_pod_id.remove(pod_id) {
             self.used_addresses.remove(&address);
         }

@@ -100,14 +100,14 @@ impl PodWatch {
             self.node.handle_deleted_pod(uid);
         }
         let existing_uids: HashSet<String> = listed_pods.keys().cloned().chain(known_uids).collect();
+        if is_first_list {
+            let address = |pod: &Pod| Some((pod.uid()?, pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?));
+            let unfinished_pods = listed_pods.values().filter(|pod| !is_pod_finished(pod));
+            self.node.network.reserve_previous_addresses(unfinished_pods.filter_map(address).collect());
+        }
         let (mirror_pods, mut pods): (Vec<Pod>, Vec<Pod>) =
             listed_pods.into_values().partition(is_mirror_pod);
         self.node.mirror_pods.replace_all(mirror_pods);
-        if is_first_list {
-            let address = |pod: &Pod| Some((pod.uid()?, pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?));
-            let unfinished_pods = pods.iter().filter(|pod| !is_pod_finished(pod));
-            self.node.network.reserve_previous_addresses(unfinished_pods.filter_map(address).collect());
-        }
         let start_time = |pod: &Pod| pod.status.as_ref().and_then(|status| status.start_time.clone());
         pods.sort_by_key(|pod| {
             (start_time(pod).is_none(), start_time(pod), pod.metadata.creation_timestamp.clone())
