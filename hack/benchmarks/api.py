@@ -15,6 +15,7 @@ from benchmarks.harness import lab, upstream
 from benchmarks.harness.lab import run_command
 from benchmarks.harness.programs import load_generator
 from benchmarks.harness.report import BRAMBLE, UPSTREAM, Comparison
+from benchmarks.harness.rounds import alternate_order
 from benchmarks.harness.upstream import ApiServer
 
 MAX_ROUNDS = 5
@@ -47,8 +48,7 @@ class ApiBenchmark:
         for number in range(rounds):
             print(f"{', '.join(steps)}: round {number + 1} of {rounds}", file=sys.stderr, flush=True)
             for step in steps:
-                # Neither server always runs first.
-                for side in sorted(self.servers, reverse=number % 2 == 1):
+                for side in alternate_order(self.servers, number):
                     self.run_step(step, side)
 
     def run_step(self, step: str, side: str) -> None:

@@ -5,6 +5,7 @@ import statistics
 import time
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from benchmarks import api
@@ -13,6 +14,7 @@ from benchmarks.board.control_planes import record_step
 from benchmarks.harness import lab
 from benchmarks.harness.programs import load_generator
 from benchmarks.harness.report import BRAMBLE, Comparison
+from benchmarks.harness.rounds import alternate_order
 
 PREVIOUS = "previous release"
 MAX_ROUNDS = 7
@@ -57,9 +59,11 @@ def compare_power_cuts(results: Comparison, rounds: int) -> None:
         with selected_cluster(side):
             power_cut.create_sites()
     for number in range(rounds):
-        for side in sorted((BRAMBLE, PREVIOUS), reverse=number % 2 == 1):
+        for side in alternate_order((BRAMBLE, PREVIOUS), number):
+            # The pods of the previous release can take each other's addresses after a reboot.
+            measure = partial(power_cut.measure_power_cut, allows_wrong_page=side == PREVIOUS)
             with selected_cluster(side):
-                record_step(results, power_cut.ROW, side, power_cut.measure_power_cut)
+                record_step(results, power_cut.ROW, side, measure)
 
 
 def has_fallen_behind(results: Comparison, row: str) -> bool:

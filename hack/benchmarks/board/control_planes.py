@@ -17,6 +17,7 @@ from benchmarks.board.workloads import CORE_API, PODS, web_pod_spec
 from benchmarks.cluster import process_usage
 from benchmarks.harness import lab, upstream
 from benchmarks.harness.report import BRAMBLE, UPSTREAM, Comparison
+from benchmarks.harness.rounds import alternate_order
 
 POD_COUNT = 1000
 CONNECTIONS = 8
@@ -155,7 +156,7 @@ def compare_control_planes(results: Comparison, rounds: int) -> None:
             results.add_failure(row, UPSTREAM, start_error)
         for number in range(count):
             # Neither side always runs first.
-            for side in sorted(planes, reverse=number % 2 == 1):
+            for side in alternate_order(planes, number):
                 record_step(results, row, side, partial(step, planes[side]))
 
     time.sleep(SETTLING_SECONDS)

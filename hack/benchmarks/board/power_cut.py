@@ -51,35 +51,38 @@ def create_sites() -> None:
     wait_for_sites()
 
 
-def is_answering(site: str) -> bool:
-    """Only the site's own page counts, because another pod may have got the address of the site's pod."""
+def read_page(site: str) -> str | None:
+    """The page of a site consists of the site's name."""
     with closing(http.client.HTTPConnection(cluster_address(), timeout=REQUEST_INTERVAL)) as connection:
         try:
             connection.connect()
             connection.sock.settimeout(1)
             connection.request("GET", "/", headers={"Host": f"{site}.test"})
-            return connection.getresponse().read() == site.encode()
+            return connection.getresponse().read().decode(errors="replace")
         except (OSError, http.client.HTTPException):
-            return False
+            return None
 
 
-def wait_for_site(site: str) -> float:
+def wait_for_site(site: str, allows_wrong_page: bool) -> float:
     """Returns the time of the first answer after the last failure."""
     deadline, first_answer = time.monotonic() + STEP_TIMEOUT, None
     while time.monotonic() < deadline:
-        first_answer = (first_answer or time.monotonic()) if is_answering(site) else None
+        page = read_page(site)
+        if page != site and page in SITES and not allows_wrong_page:
+            raise StepError(f"a visitor of {site} got the page of {page}")
+        first_answer = (first_answer or time.monotonic()) if page == site else None
         if first_answer and time.monotonic() - first_answer > STABLE_SECONDS:
             return first_answer
         time.sleep(REQUEST_INTERVAL)
     raise StepError(f"{site} does not answer after {STEP_TIMEOUT} s")
 
 
-def wait_for_sites() -> float:
+def wait_for_sites(allows_wrong_page: bool = False) -> float:
     with entered_lan(), ThreadPoolExecutor(len(SITES)) as pool:
-        return max(pool.map(wait_for_site, SITES))
+        return max(pool.map(lambda site: wait_for_site(site, allows_wrong_page), SITES))
 
 
-def measure_power_cut() -> float:
+def measure_power_cut(allows_wrong_page: bool = False) -> float:
     # The nodes of the lab start one after the other. Their agents wait for this lock, and so start together.
     with (lab.CLUSTER.directory / "power.lock").open("a") as power_switch:
         fcntl.flock(power_switch, fcntl.LOCK_EX)
@@ -87,4 +90,4 @@ def measure_power_cut() -> float:
             for node in NODES:
                 lab.run_on_node(node, action)
     start_time = time.monotonic()
-    return wait_for_sites() - start_time
+    return wait_for_sites(allows_wrong_page) - start_time

@@ -15,6 +15,7 @@ from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import REPO, run_command
 from benchmarks.harness.programs import load_generator
+from benchmarks.harness.rounds import alternate_order
 from benchmarks.storage.store import stop_at_end
 
 # The names that dns-bench resolves.
@@ -117,7 +118,7 @@ def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
         servers = {"Bramble": agent_server(), "dnsmasq": dnsmasq}
         for number in range(ROUNDS):
             # Neither server always runs first.
-            for name in sorted(servers, reverse=number % 2 == 0):
+            for name in alternate_order(servers, number):
                 for rate in (QUERIES_PER_SECOND, 0):
                     result = measure_server(program, servers[name], rate)
                     results.setdefault(name, {}).setdefault(rate, []).append(result)

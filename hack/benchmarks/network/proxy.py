@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import ProgramDirectory
 from benchmarks.harness.lab import ApiClient, first_match, run_command, run_on_node
+from benchmarks.harness.rounds import alternate_order
 from benchmarks.storage.pull import proportional_memory
 
 MAX_ROUNDS = 11
@@ -387,7 +388,7 @@ def measure_proxy(args: argparse.Namespace) -> tuple[str, list[str]]:
         for number in range(min(args.rounds, MAX_ROUNDS)):
             print(f"round {number + 1}", file=sys.stderr, flush=True)
             for kind in KINDS:
-                for way in benchmark.ways if number % 2 == 0 else reversed(benchmark.ways):
+                for way in alternate_order(benchmark.ways, number):
                     if way.has_udp or kind.measure != ServiceBenchmark.measure_datagrams:
                         samples.setdefault((kind.name, way.name), []).append(kind.measure(benchmark, way))
     ratios, missed = format_ratios(benchmark, samples)

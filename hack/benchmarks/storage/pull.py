@@ -19,6 +19,7 @@ from typing import NamedTuple
 from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import REPO, run_command
 from benchmarks.harness.programs import measured_program
+from benchmarks.harness.rounds import alternate_order
 from benchmarks.harness.sampler import Sampler
 from benchmarks.storage.store import DISK_DIRECTORY, free_port, stop_at_end, wait_until_listening
 
@@ -171,7 +172,7 @@ def measure_pull(args: argparse.Namespace) -> tuple[str, list[str]]:
         }
         for number in range(ROUNDS + 1):
             # Neither always runs first. The first round is not counted.
-            for name in sorted(commands, reverse=number % 2 == 1):
+            for name in alternate_order(commands, number):
                 pull = measure_commands(directory, commands[name])
                 if number:
                     pulls[name].append(pull)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from benchmarks.harness.lab import run_command
 from benchmarks.harness.programs import measured_program
+from benchmarks.harness.rounds import alternate_order
 from benchmarks.harness.upstream import install_etcd
 
 CLIENT_COUNTS = (1, 8, 64)
@@ -102,7 +103,7 @@ def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
                 results: dict[str, list[Result]] = {store: [], etcd: []}
                 for number in range(ROUNDS + 1):
                     # Neither server always runs first. The first round is not counted.
-                    for address in (store, etcd) if number % 2 else (etcd, store):
+                    for address in alternate_order((etcd, store), number):
                         result = run_commits(program, address, clients, COMMITS[clients])
                         if number:
                             results[address].append(result)
