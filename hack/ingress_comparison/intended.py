@@ -1,4 +1,4 @@
-"""The intended differences, in which Bramble ignores a part of a request because of which Traefik refuses it.
+"""The intended differences, in which Bramble ignores a part of a request that changes what Traefik does.
 
 Such a request passes only if Bramble treats it like the request without this part, and if that request passes."""
 
@@ -7,6 +7,9 @@ from typing import NamedTuple
 
 from ingress_comparison.client_requests import ClientRequest, Outcome
 from ingress_comparison.objects import Scenario
+
+# A client cannot send these hosts as the server name of a TLS handshake.
+HOSTS_WITHOUT_SERVER_NAME = ("no host in HTTP/1.0", "empty host", "host with a leading dot", "host with two final dots")
 
 
 class IntendedDifference(NamedTuple):
@@ -27,8 +30,12 @@ def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik
     has_final_dot = request.host_spelling in ("host with a final dot", "host with a dot and a port")
     if has_final_dot and any("HostRegexp" in route.rule.text for route in scenario.routes):
         return IntendedDifference("HostRegexp ignores a final dot", replace(request, host_spelling=""))
+    # Traefik applies the expression to the escaped path, so a client can avoid the replacement with %2F.
+    has_escaped_slash = request.path_spelling.lower() == "%2f as a slash"
+    if has_escaped_slash and traefik.status == 200 and scenario.has_middleware("replacePathRegex"):
+        return IntendedDifference("replacePathRegex takes %2F as a slash", replace(request, path_spelling=""))
     # Traefik compares the names of the TLSOptions. Bramble checks whether the connection meets the TLSOption of the host.
-    own_name = "" if request.host_spelling == "no host in HTTP/1.0" else None
+    own_name = "" if request.host_spelling in HOSTS_WITHOUT_SERVER_NAME else None
     if request.uses_tls and request.server_name != own_name and scenario.tls_options and traefik.status in (421, None):
         return IntendedDifference("a connection for another host meets the TLSOption", replace(request, server_name=own_name))
     return None
