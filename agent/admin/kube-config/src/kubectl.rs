@@ -7,8 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use agent_socket::AGENT_SOCKET;
 use cluster::pki::KUBECONFIG_COPY_HEADER;
 use serde_json::{Value, json};
+
+use crate::agent_request::read_data_wait_reason;
 
 pub const NODE_KUBECONFIG: &str = "/var/lib/bramble/kubeconfig";
 /// Where packages and card images have stock kubectl.
@@ -300,9 +303,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         match Path::new(NODE_KUBECONFIG).try_exists() {
             Ok(true) => drop(command.env("KUBECONFIG", NODE_KUBECONFIG)),
             result if utf8_args.as_deref().is_some_and(needs_kubeconfig) => {
-                if let Some(reason) =
-                    crate::agent_request::read_data_wait_reason(agent_socket::AGENT_SOCKET.as_ref())
-                {
+                if let Some(reason) = read_data_wait_reason(AGENT_SOCKET.as_ref()) {
                     eprintln!("error: the agent waits for its data: {reason}");
                     return ExitCode::FAILURE;
                 }
@@ -348,7 +349,8 @@ fn has_own_kubeconfig() -> bool {
 
 /// `kubectl config` must not rewrite the agent's copy: without its header, the agent would no longer renew the copy.
 fn is_copy_of_node_kubeconfig(path: &Path) -> bool {
-    Path::new(NODE_KUBECONFIG).exists()
+    // The node's kubeconfig is on the data disk, which can be missing. The copy is on the card.
+    (Path::new(NODE_KUBECONFIG).exists() || read_data_wait_reason(AGENT_SOCKET.as_ref()).is_some())
         && std::fs::read(path).is_ok_and(|text| text.starts_with(KUBECONFIG_COPY_HEADER.as_bytes()))
 }
 
