@@ -21,6 +21,8 @@ use crate::client::ResponseBody;
 /// Maximum size of a watch event. Servers accept objects of 3 MiB, and JSON escapes can make them six times
 /// larger.
 pub(crate) const MAX_EVENT_BYTES: usize = 32 << 20;
+/// A master has about a hundred watches, and most of them only get bookmarks. The buffer grows for larger events.
+const INITIAL_BUFFER_BYTES: usize = 512;
 const EVENT_TYPES: [&str; 5] = ["ADDED", "MODIFIED", "DELETED", "BOOKMARK", "ERROR"];
 
 /// The events of a watch as JSON text, for [`decode_watch_event`].
@@ -28,7 +30,8 @@ pub type EventLines = BoxStream<'static, Result<String, ApiError>>;
 
 pub(crate) fn read_events(body: ResponseBody, max_bytes: usize) -> EventLines {
     let chunks = StreamReader::new(body.into_data_stream().map_err(to_io_error));
-    let lines = FramedRead::new(chunks, LinesCodec::new_with_max_length(max_bytes));
+    let lines =
+        FramedRead::with_capacity(chunks, LinesCodec::new_with_max_length(max_bytes), INITIAL_BUFFER_BYTES);
     Box::pin(lines.filter_map(move |line| {
         ready(match line {
             Ok(line) => Some(Ok(line)),
