@@ -14,9 +14,9 @@ pub(crate) use conversion::{needs_conversion, stored_api_version};
 pub(crate) use kinds::{APISERVICE_GROUP, APISERVICE_PLURAL, is_custom_resource_definition};
 pub use record::csr_storage_key;
 pub(crate) use record::{
-    RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, encode_object, is_stored_as_served,
-    json_string_finder, storage_key, storage_prefix, write_metadata_json, write_partial_object,
-    write_record_json,
+    RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, decode_without_managed_fields, encode_object,
+    is_stored_as_served, json_string_finder, storage_key, storage_prefix, write_metadata_json,
+    write_partial_object, write_record_json,
 };
 pub(crate) use record_cache::RecordCache;
 pub(crate) use review_kinds::{BINDINGS_RESOURCE, REVIEWS, ReviewKind, review_descriptors};
@@ -27,7 +27,6 @@ use crate::request::{RequestContext, record_change};
 use crate::status::{Result, Status};
 use crate::webhook_client::{ServiceObjects, WebhookClient};
 use kinds::CustomKinds;
-use record::decode_without_managed_fields;
 use resources::KindDescriptor;
 use serde_json::Value;
 use std::sync::Arc;
@@ -112,7 +111,7 @@ impl ObjectStorage {
     pub fn get_object(&self, group: &str, plural: &str, namespace: &str, name: &str) -> Option<Value> {
         let kind = resources::find_builtin_by_resource(group, "v1", plural)?;
         let key = storage_key(kind, Some(namespace).filter(|n| !n.is_empty()), name);
-        decode_without_managed_fields(kind, self.store_for_kind(kind).get(&key)?)
+        decode_without_managed_fields(kind, self.store_for_kind(kind).get(&key)?).ok()
     }
 
     /// Returns all objects of a built-in kind, for decisions of the server itself. Unreadable ones are left
@@ -138,7 +137,7 @@ impl ObjectStorage {
         let records = self.store_for_kind(kind).list(&prefix, None, 0).records.into_iter();
         records
             .filter(move |record| may_match(&record.value))
-            .filter_map(move |record| decode_without_managed_fields(kind, record))
+            .filter_map(move |record| decode_without_managed_fields(kind, record).ok())
     }
 }
 

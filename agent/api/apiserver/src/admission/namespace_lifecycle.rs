@@ -6,7 +6,7 @@ use store::{KvWrite, Precondition};
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::object::{is_deleting, str_at};
 use crate::status::{Result, Status};
-use crate::storage::{ObjectStorage, decode_record};
+use crate::storage::{ObjectStorage, decode_without_managed_fields};
 
 pub(super) struct NamespaceLifecycle;
 
@@ -22,7 +22,7 @@ impl AdmissionPlugin for NamespaceLifecycle {
         let namespaces = resources::find_builtin_by_resource("", "v1", "namespaces")
             .ok_or_else(Status::unknown_resource)?;
         let record = storage.get_record(namespaces, None, namespace)?;
-        let namespace_object = decode_record(namespaces, &record)?;
+        let namespace_object = decode_without_managed_fields(namespaces, record.clone())?;
         if is_deleting(&namespace_object) || str_at(&namespace_object, "/status/phase") == "Terminating" {
             let message = format!(
                 "unable to create new content in namespace {namespace} because it is being terminated"

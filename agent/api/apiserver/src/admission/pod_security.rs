@@ -12,7 +12,7 @@ use resources::{KindDescriptor, StatusCause};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-const LABEL_POINTER_PREFIX: &str = "/metadata/labels/pod-security.kubernetes.io~1";
+const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
 pub(super) struct PodSecurity;
 
@@ -174,8 +174,8 @@ struct PodSecurityStandard {
 impl PodSecurityStandard {
     /// Returns what the labels of a namespace set for `mode`.
     fn of_namespace(namespace: &Value, mode: PodSecurityMode) -> Self {
-        let label =
-            |ending: &str| str_at(namespace, &format!("{LABEL_POINTER_PREFIX}{}{ending}", mode.name()));
+        let labels = &namespace["metadata"]["labels"];
+        let label = |ending: &str| str_at(&labels[[LABEL_PREFIX, mode.name(), ending].concat()], "");
         // Unless the namespace says otherwise, clients are warned of workloads whose pods will be rejected.
         let default = match mode {
             PodSecurityMode::Warn if label("").is_empty() => {
@@ -219,11 +219,11 @@ fn validate_level_labels(namespace: &Value) -> Vec<StatusCause> {
         [PodSecurityMode::Enforce, PodSecurityMode::Audit, PodSecurityMode::Warn].map(PodSecurityMode::name)
     {
         let mut check = |label: &str, fits: &dyn Fn(&str) -> bool, why: &str| {
-            let value = namespace.pointer(&format!("{LABEL_POINTER_PREFIX}{label}")).and_then(Value::as_str);
+            let value = namespace["metadata"]["labels"][format!("{LABEL_PREFIX}{label}")].as_str();
             faults.extend(value.filter(|value| !fits(value)).map(|value| StatusCause {
                 reason: "FieldValueInvalid",
                 message: format!("Invalid value: {value:?}: {why}"),
-                field: format!("metadata.labels[pod-security.kubernetes.io/{label}]"),
+                field: format!("metadata.labels[{LABEL_PREFIX}{label}]"),
             }));
         };
         check(mode, &is_level, "must be one of privileged, baseline, restricted");

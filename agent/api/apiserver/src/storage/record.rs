@@ -49,11 +49,11 @@ pub(crate) fn decode_record(kind: &KindDescriptor, record: &KvRecord) -> Result<
 
 /// Same as `decode_record`, for decisions of the server itself. They do not depend on `managedFields`, which take
 /// as long to parse as the rest of an object.
-pub(super) fn decode_without_managed_fields(kind: &KindDescriptor, mut record: KvRecord) -> Option<Value> {
+pub(crate) fn decode_without_managed_fields(kind: &KindDescriptor, mut record: KvRecord) -> Result<Value> {
     if let Some(value) = without_managed_fields(&record.value) {
         record.value = value.into();
     }
-    decode_record(kind, &record).ok()
+    decode_record(kind, &record)
 }
 
 /// Same as `decode_record`, with a different revision: a deletion is newer than the deleted record.

@@ -26,7 +26,7 @@ impl FieldSetNode {
 
 /// Returns the path element of an object's field.
 pub(super) fn field_path_element(name: &str) -> String {
-    format!("f:{name}")
+    ["f:", name].concat()
 }
 
 impl FieldSet {

@@ -260,7 +260,7 @@ impl FieldRule {
         let items = value.as_array().map(Vec::as_slice).unwrap_or_default();
         let field_path = || match (parent_path, self.reported_path) {
             ("", path) | (path, "") => path.to_owned(),
-            (parent, path) => format!("{parent}.{path}"),
+            (parent, path) => [parent, path].join("."),
         };
         match self.check {
             FieldCheck::Metadata(name_validator) => {
@@ -326,7 +326,7 @@ impl FieldRule {
                 let (path, old) = (field_path(), old_object.map(|_| old_value().unwrap_or(&Value::Null)));
                 rules.iter().for_each(|rule| rule.check(value, old, &path, causes));
             }
-            FieldCheck::Items(rules) => {
+            FieldCheck::Items(rules) if !items.is_empty() => {
                 let list_path = field_path();
                 for (i, item) in items.iter().enumerate() {
                     validate_fields(rules, item, &format!("{list_path}[{i}]"), causes);

@@ -16,7 +16,8 @@ pub fn value_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
             Value::Object(fields) if !name_pointer.as_bytes().contains(&b'~') => {
                 fields.get(&name_pointer[1..])?
             }
-            _ => value.pointer(name_pointer)?,
+            Value::Object(_) | Value::Array(_) => value.pointer(name_pointer)?,
+            _ => return None,
         };
         rest = next;
     }

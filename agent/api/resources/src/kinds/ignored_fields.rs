@@ -137,13 +137,13 @@ fn warn_nested_fields(
         }
     }
     let (Some(message), Some(fields)) = (schema.message(), value.as_object()) else { return };
-    let type_name = message.name.trim_start_matches("core.v1.");
+    let type_name = message.name.strip_prefix("core.v1.").unwrap_or_default();
     for field in IGNORED_FIELDS.iter().filter(|field| field.types.contains(&type_name)) {
         if has_non_zero_value(&value[field.name]) && (field.is_ignored)(value, &value[field.name]) {
             warnings.push(format!("{path}.{}: {}", field.name, field.message));
         }
     }
-    for (name, field_value) in fields {
+    for (name, field_value) in fields.iter().filter(|(_, value)| value.is_object() || value.is_array()) {
         if let Some(field_schema) = schema.property(name) {
             path.extend([".", name.as_str()]);
             warn_nested_fields(field_schema, field_value, path, warnings);

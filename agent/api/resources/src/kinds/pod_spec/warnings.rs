@@ -183,7 +183,7 @@ impl PodWarningCollector<'_> {
     fn containers_with_paths(&self, field: &str) -> Vec<(String, &Value)> {
         let lists = ["initContainers", "containers", "ephemeralContainers"].iter();
         let list_with_paths = |list: &&str| {
-            let all = array_at(self.spec, &format!("/{list}")).iter().enumerate();
+            let all = array_at(&self.spec[list], "").iter().enumerate();
             all.map(|(i, container)| (format!("{field}.{list}[{i}]"), container)).collect::<Vec<_>>()
         };
         lists.flat_map(list_with_paths).collect()
@@ -202,13 +202,14 @@ impl PodWarningCollector<'_> {
             }
         }
         let affinity_path = format!("{field}.affinity.nodeAffinity");
-        let affinity_terms =
-            |name: &str| array_at(self.spec, &format!("/affinity/nodeAffinity/{name}")).iter().enumerate();
-        for (i, term) in affinity_terms(&format!("{REQUIRED_DURING_SCHEDULING}/nodeSelectorTerms")) {
+        let affinity = &self.spec["affinity"]["nodeAffinity"];
+        for (i, term) in
+            array_at(&affinity[REQUIRED_DURING_SCHEDULING], "/nodeSelectorTerms").iter().enumerate()
+        {
             let term_path = format!("{affinity_path}.{REQUIRED_DURING_SCHEDULING}.nodeSelectorTerms[{i}]");
             warn_node_selector_term(term, false, &term_path, warnings);
         }
-        for (i, term) in affinity_terms(PREFERRED_DURING_SCHEDULING) {
+        for (i, term) in array_at(&affinity[PREFERRED_DURING_SCHEDULING], "").iter().enumerate() {
             let term_path = format!("{affinity_path}.{PREFERRED_DURING_SCHEDULING}[{i}].preference");
             warn_node_selector_term(&term["preference"], true, &term_path, warnings);
         }
@@ -241,8 +242,8 @@ impl PodWarningCollector<'_> {
     fn warn_duplicate_names(&self, field: &str, warnings: &mut Vec<String>) {
         for (list, name) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
             let mut values = HashSet::new();
-            for (i, item) in array_at(self.spec, &format!("/{list}")).iter().enumerate() {
-                let value = str_at(item, &format!("/{name}"));
+            for (i, item) in array_at(&self.spec[list], "").iter().enumerate() {
+                let value = str_at(&item[name], "");
                 if !values.insert(value) {
                     warnings.push(format!("{field}.{list}[{i}].{name}: duplicate {name} {value:?}"));
                 }
@@ -258,7 +259,7 @@ impl PodWarningCollector<'_> {
     fn warn_pod_affinity(&self, field: &str, warnings: &mut Vec<String>) {
         for kind in ["podAffinity", "podAntiAffinity"] {
             let affinity_terms =
-                |name: &str| array_at(self.spec, &format!("/affinity/{kind}/{name}")).iter().enumerate();
+                |name: &str| array_at(&self.spec["affinity"][kind][name], "").iter().enumerate();
             let field = format!("{field}.affinity.{kind}");
             for (i, term) in affinity_terms(REQUIRED_DURING_SCHEDULING) {
                 warn_null_label_selector(

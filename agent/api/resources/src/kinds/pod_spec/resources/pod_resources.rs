@@ -16,12 +16,10 @@ fn is_supported_at_pod_level(name: &str) -> bool {
 /// If a pod has limits, its missing requests default to the sum of its containers' requests, or else to the
 /// limit.
 pub fn set_pod_resource_defaults(spec: &mut JsonObject) {
+    let limits = spec.get("resources").and_then(|resources| resources["limits"].as_object());
+    let Some(limits) = limits.filter(|limits| !limits.is_empty()).cloned() else { return };
     let spec_value = Value::Object(spec.clone());
     let Some(resources) = object_mut(spec, "resources") else { return };
-    let Some(limits) = resources.get("limits").and_then(Value::as_object).filter(|l| !l.is_empty()).cloned()
-    else {
-        return;
-    };
     let mut requests = resources.get("requests").and_then(Value::as_object).cloned().unwrap_or_default();
     for (name, amount) in total_container_resources(&spec_value, "requests") {
         if matches!(name.as_str(), "cpu" | "memory") {
