@@ -153,7 +153,7 @@ impl Guest {
         self.wait_across_tryboot(":~# ", "a shell on the console", BOOT_TIMEOUT)?;
         let boot_duration = self.running_process()?.started.elapsed();
         self.run_command(
-            "export TERM=dumb PS1= SYSTEMD_PAGER= SYSTEMD_COLORS=0; stty -echo cols 250",
+            "export TERM=dumb PS1= SYSTEMD_PAGER= SYSTEMD_COLORS=0 NO_COLOR=1; stty -echo cols 250",
             Duration::from_secs(60),
         )?;
         Ok(boot_duration)
