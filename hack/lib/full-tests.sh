@@ -146,5 +146,5 @@ run_part_release() {
   step "release: build"
   tests/qemu/build-releases
   step "release: tests"
-  run_ignored_tests "$RELEASE_TESTS"
+  run_ignored_tests "$RELEASE_TESTS - ($MANUAL_TESTS)"
 }
