@@ -5,6 +5,7 @@ import http.client
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 from benchmarks.board import workloads
 from benchmarks.board.connection import STEP_TIMEOUT, NodeApi, StepError, bramble_api, entered_lan
@@ -79,7 +80,7 @@ def wait_for_site(site: str, allows_wrong_page: bool) -> float:
 
 def wait_for_sites(allows_wrong_page: bool = False) -> float:
     with entered_lan(), ThreadPoolExecutor(len(SITES)) as pool:
-        return max(pool.map(lambda site: wait_for_site(site, allows_wrong_page), SITES))
+        return max(pool.map(partial(wait_for_site, allows_wrong_page=allows_wrong_page), SITES))
 
 
 def measure_power_cut(allows_wrong_page: bool = False) -> float:
