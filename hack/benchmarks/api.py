@@ -64,6 +64,7 @@ class ApiBenchmark:
         for side, server in self.servers.items():
             usage = process_usage(server.pids)
             self.results.add(f"memory {state}, MiB", side, usage["rss"])
+            self.results.add(f"anonymous memory {state}, MiB", side, usage["anonymous"])
             self.results.add(f"peak memory {state}, MiB", side, usage["peak"])
 
 

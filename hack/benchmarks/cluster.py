@@ -32,11 +32,12 @@ HEAP_TRIM_SECONDS = 15
 
 def process_usage(pids: list[int]) -> dict[str, float]:
     """Memory in MiB, CPU time in seconds, and written bytes of these processes together."""
-    usage = {"rss": 0.0, "peak": 0.0, "cpu": 0.0, "written": 0.0}
+    usage = {"rss": 0.0, "anonymous": 0.0, "peak": 0.0, "cpu": 0.0, "written": 0.0}
     for process in (Path(f"/proc/{pid}") for pid in pids):
         stat = (process / "stat").read_text().rsplit(")", 1)[1].split()
         status = (process / "status").read_text()
         usage["rss"] += int(first_match(r"^VmRSS:\s+(\d+)", status)) / 1024
+        usage["anonymous"] += int(first_match(r"^RssAnon:\s+(\d+)", status)) / 1024
         usage["peak"] += int(first_match(r"^VmHWM:\s+(\d+)", status)) / 1024
         usage["cpu"] += (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
         usage["written"] += int(first_match(r"^write_bytes: (\d+)", (process / "io").read_text()))

@@ -85,7 +85,8 @@ def temporary_cluster(program: str | None, *options: str, prepare: Callable[[], 
     directories of its nodes."""
     with reserved_cluster():
         prepare()
-        run_command("hack/up", "--name", CLUSTER.name, *options, *(["--bin", program] if program else ["--profile", "release"]))
+        agent = ["--bin", program] if program else ["--profile", "release"]
+        run_command("hack/up", "--name", CLUSTER.name, "--cold-cache", *options, *agent)
         yield
 
 
