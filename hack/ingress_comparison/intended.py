@@ -18,7 +18,16 @@ class IntendedDifference(NamedTuple):
     equivalent: ClientRequest
 
 
-def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik: Outcome) -> IntendedDifference | None:
+def is_same_route_with_path_regex(scenario: Scenario, bramble: Outcome, traefik: Outcome) -> bool:
+    if not bramble.received or not traefik.received or bramble.received.application != traefik.received.application:
+        return False
+    route = scenario.route_of(bramble.received.application)
+    return route is not None and replace(scenario, routes=(route,)).has_middleware("replacePathRegex")
+
+
+def find_intended_difference(
+    scenario: Scenario, request: ClientRequest, bramble: Outcome, traefik: Outcome
+) -> IntendedDifference | None:
     # Browsers send no fragment, and the HTTP library removes it before the ingress sees the request.
     if request.path_spelling == "#x after the path" and traefik.status == 400:
         return IntendedDifference("a fragment is ignored", replace(request, path_spelling=""))
@@ -31,8 +40,7 @@ def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik
     if has_final_dot and any("HostRegexp" in route.rule.text for route in scenario.routes):
         return IntendedDifference("HostRegexp ignores a final dot", replace(request, host_spelling=""))
     # Traefik applies the expression to the escaped path, so a client can avoid the replacement with %2F.
-    has_escaped_slash = request.path_spelling.lower() == "%2f as a slash"
-    if has_escaped_slash and traefik.status == 200 and scenario.has_middleware("replacePathRegex"):
+    if request.path_spelling.lower() == "%2f as a slash" and is_same_route_with_path_regex(scenario, bramble, traefik):
         return IntendedDifference("replacePathRegex takes %2F as a slash", replace(request, path_spelling=""))
     # Traefik compares the names of the TLSOptions. Bramble checks whether the connection meets the TLSOption of the host.
     own_name = "" if request.host_spelling in HOSTS_WITHOUT_SERVER_NAME else None

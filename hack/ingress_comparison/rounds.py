@@ -62,11 +62,13 @@ class RoundRunner(NamedTuple):
         addresses = self.client.addresses
         bramble, traefik = self.client.send(addresses.bramble, request), self.client.send(addresses.traefik, request)
         verdict = judge(scenario, request.lines(addresses)[1:], bramble, traefik)
-        if verdict.category == Category.FAILURE and (intended := find_intended_difference(scenario, request, traefik)):
+        if verdict.category == Category.FAILURE and (intended := find_intended_difference(scenario, request, bramble, traefik)):
             equivalent = self.compare(number, scenario, intended.equivalent)
             if equivalent.verdict.category == Category.FAILURE:
                 return equivalent
-            if str(equivalent.bramble) == str(bramble):
+            # No header of the client may reach the application only because of the ignored part.
+            header_verdict = judge(scenario, request.header_lines(addresses), bramble, equivalent.bramble)
+            if str(equivalent.bramble) == str(bramble) and header_verdict.category != Category.FAILURE:
                 verdict = Verdict(Category.INTENDED, intended.name)
         return Example(number, scenario, request, bramble, traefik, verdict)
 
