@@ -60,7 +60,7 @@ def compare_power_cuts(results: Comparison, rounds: int) -> None:
             power_cut.create_sites()
     for number in range(rounds):
         for side in alternate_order((BRAMBLE, PREVIOUS), number):
-            # The pods of the previous release can take each other's addresses after a reboot.
+            # Only this version is checked for wrong pages. With commit f4480a1e, pods take each other's addresses.
             measure = partial(power_cut.measure_power_cut, allows_wrong_page=side == PREVIOUS)
             with selected_cluster(side):
                 record_step(results, power_cut.ROW, side, measure)

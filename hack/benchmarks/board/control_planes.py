@@ -155,7 +155,6 @@ def compare_control_planes(results: Comparison, rounds: int) -> None:
         if start_error:
             results.add_failure(row, UPSTREAM, start_error)
         for number in range(count):
-            # Neither side always runs first.
             for side in alternate_order(planes, number):
                 record_step(results, row, side, partial(step, planes[side]))
 

@@ -117,7 +117,6 @@ def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
     ):
         servers = {"Bramble": agent_server(), "dnsmasq": dnsmasq}
         for number in range(ROUNDS):
-            # Neither server always runs first.
             for name in alternate_order(servers, number):
                 for rate in (QUERIES_PER_SECOND, 0):
                     result = measure_server(program, servers[name], rate)

@@ -171,7 +171,7 @@ def measure_pull(args: argparse.Namespace) -> tuple[str, list[str]]:
             ],
         }
         for number in range(ROUNDS + 1):
-            # Neither always runs first. The first round is not counted.
+            # The first round is not counted.
             for name in alternate_order(commands, number):
                 pull = measure_commands(directory, commands[name])
                 if number:

@@ -102,7 +102,7 @@ def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
             for clients in CLIENT_COUNTS:
                 results: dict[str, list[Result]] = {store: [], etcd: []}
                 for number in range(ROUNDS + 1):
-                    # Neither server always runs first. The first round is not counted.
+                    # The first round is not counted.
                     for address in alternate_order((etcd, store), number):
                         result = run_commits(program, address, clients, COMMITS[clients])
                         if number:
