@@ -126,7 +126,13 @@ fn check_moves(guest: &mut Guest) -> Result<()> {
 }
 
 fn check_node_waits(guest: &mut Guest) -> Result<()> {
-    for command in ["kube-config info", "kube-config check", "kubectl get nodes", READ_STATUS_PAGE] {
+    for command in [
+        "kube-config info",
+        "kube-config check",
+        "kubectl get nodes",
+        "kubectl config set-context --current --namespace=other",
+        READ_STATUS_PAGE,
+    ] {
         guest.wait_for_output(&format!("{command}; true"), "is missing: connect it", 4 * MINUTE)?;
     }
     guest.wait_for_count(COUNT_CONTAINERS, 0, MINUTE)

@@ -69,15 +69,17 @@ const FORWARDED_FLAGS: &[&str] = &[
 const COMMANDS_WITHOUT_API_SERVER: &[&str] =
     &["completion", "config", "help", "kustomize", "options", "plugin", "version"];
 
-/// Whether kubectl would need a kubeconfig. Without one it connects to port 8080 of this machine, where the
-/// node has its status page and not the API.
-fn needs_kubeconfig(args: &[String]) -> bool {
+fn needs_api_server(command: &str) -> bool {
+    !COMMANDS_WITHOUT_API_SERVER.contains(&command)
+}
+
+/// Returns the command, such as `get`, unless a flag selects another kubeconfig or server, or asks for help.
+fn find_command_with_default_kubeconfig(args: &[String]) -> Option<&str> {
     let end = args.iter().position(|a| a == "--").unwrap_or(args.len());
     let args = &args[..end];
     let is_exempt =
         |a: &String| a.starts_with('-') && ["kubeconfig", "server", "help", "h"].contains(&long_flag_name(a));
-    find_command(args).is_some_and(|verb| !COMMANDS_WITHOUT_API_SERVER.contains(&args[verb].as_str()))
-        && !args.iter().any(is_exempt)
+    find_command(args).filter(|_| !args.iter().any(is_exempt)).map(|verb| args[verb].as_str())
 }
 
 /// Translates the arguments of `kubectl run` (without the program's name) if they have `--replicas` or
@@ -297,16 +299,21 @@ snap install kubectl --classic   (Ubuntu)";
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().skip(1).collect();
     let stock_kubectl = std::env::var_os("BRAMBLE_KUBECTL").map_or_else(find_stock_kubectl, PathBuf::from);
-    let mut command = Command::new(&stock_kubectl);
+    let mut kubectl = Command::new(&stock_kubectl);
     let utf8_args: Option<Vec<String>> = args.iter().map(|a| a.to_str().map(str::to_owned)).collect();
-    if std::env::var_os("KUBECONFIG").is_none() && !has_own_kubeconfig() {
-        match Path::new(NODE_KUBECONFIG).try_exists() {
-            Ok(true) => drop(command.env("KUBECONFIG", NODE_KUBECONFIG)),
-            result if utf8_args.as_deref().is_some_and(needs_kubeconfig) => {
-                if let Some(reason) = read_data_wait_reason(AGENT_SOCKET.as_ref()) {
-                    eprintln!("error: the agent waits for its data: {reason}");
-                    return ExitCode::FAILURE;
-                }
+    let wait_reason = read_data_wait_reason(AGENT_SOCKET.as_ref());
+    // The node's kubeconfig is on the data disk, which can be missing.
+    let has_node_kubeconfig = wait_reason.is_some() || Path::new(NODE_KUBECONFIG).exists();
+    if std::env::var_os("KUBECONFIG").is_none() && !has_own_kubeconfig(has_node_kubeconfig) {
+        let command = utf8_args.as_deref().and_then(find_command_with_default_kubeconfig);
+        match (Path::new(NODE_KUBECONFIG).try_exists(), wait_reason) {
+            (Ok(true), _) => drop(kubectl.env("KUBECONFIG", NODE_KUBECONFIG)),
+            (_, Some(reason)) if command.is_some_and(|name| name == "config" || needs_api_server(name)) => {
+                eprintln!("error: the agent waits for its data: {reason}");
+                return ExitCode::FAILURE;
+            }
+            // Without a kubeconfig, kubectl would connect to port 8080, where the node has its status page.
+            (result, _) if command.is_some_and(needs_api_server) => {
                 eprintln!(
                     "error: {}",
                     if result.is_ok() { NO_KUBECONFIG_MESSAGE } else { UNREADABLE_KUBECONFIG_MESSAGE }
@@ -317,8 +324,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     }
     match utf8_args.as_deref().and_then(translate_run) {
-        None => exec_kubectl(command.args(&args), stock_kubectl.as_os_str()),
-        Some(Ok(run)) => create_objects(&mut command, &run, stock_kubectl.as_os_str()),
+        None => exec_kubectl(kubectl.args(&args), stock_kubectl.as_os_str()),
+        Some(Ok(run)) => create_objects(&mut kubectl, &run, stock_kubectl.as_os_str()),
         Some(Err(error)) => {
             eprintln!("error: {error}");
             ExitCode::FAILURE
@@ -341,17 +348,16 @@ fn find_stock_kubectl() -> PathBuf {
 }
 
 /// Whether kubectl finds a kubeconfig of the user, or runs in a pod and uses its service account.
-fn has_own_kubeconfig() -> bool {
+fn has_own_kubeconfig(has_node_kubeconfig: bool) -> bool {
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config"));
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
-        || home.is_some_and(|path| path.exists() && !is_copy_of_node_kubeconfig(&path))
+        || home
+            .is_some_and(|path| path.exists() && !(has_node_kubeconfig && is_copy_of_node_kubeconfig(&path)))
 }
 
 /// `kubectl config` must not rewrite the agent's copy: without its header, the agent would no longer renew the copy.
 fn is_copy_of_node_kubeconfig(path: &Path) -> bool {
-    // The node's kubeconfig is on the data disk, which can be missing. The copy is on the card.
-    (Path::new(NODE_KUBECONFIG).exists() || read_data_wait_reason(AGENT_SOCKET.as_ref()).is_some())
-        && std::fs::read(path).is_ok_and(|text| text.starts_with(KUBECONFIG_COPY_HEADER.as_bytes()))
+    std::fs::read(path).is_ok_and(|text| text.starts_with(KUBECONFIG_COPY_HEADER.as_bytes()))
 }
 
 fn exec_kubectl(command: &mut Command, stock_kubectl: &OsStr) -> ExitCode {
@@ -430,8 +436,10 @@ mod tests {
 
     #[test]
     fn only_commands_that_use_the_api_need_a_kubeconfig() {
-        let needs_config =
-            |line: &str| needs_kubeconfig(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let needs_config = |line: &str| {
+            let args: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            find_command_with_default_kubeconfig(&args).is_some_and(needs_api_server)
+        };
         for line in ["get nodes", "-n x get pods", "run x --image=y", "exec x -- tool --server y"] {
             assert!(needs_config(line), "{line}");
         }
