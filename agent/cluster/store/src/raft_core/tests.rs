@@ -218,6 +218,14 @@ impl Simulation {
             let revision = node.keyspace.revision() + 1;
             output.commit_results.extend(core.pending_proposals.iter().map(|p| (p.token, Ok(revision))));
         }
+        // An only voter becomes the leader before its vote is on disk. If a crash loses the vote, another node may
+        // lead the same term, provided that the only voter has neither sent a message nor served a client.
+        let mut messages =
+            output.messages.iter().chain(output.snapshot_messages.iter().map(|(message, _)| message));
+        let is_election_invisible = core.is_only_voter()
+            && node.disk.saved.hard_state.term < status.term
+            && !(status.leading || status.has_leader_lease)
+            && messages.all(|message| message.term < status.term);
         node.disk.queue.extend(output.jobs);
         self.messages_in_transit.extend(output.messages);
         for (message, keyspace) in output.snapshot_messages {
@@ -225,7 +233,7 @@ impl Simulation {
             self.messages_in_transit.push(wire::decode_message(bytes).unwrap());
         }
         self.history.check_committed_entries(core);
-        if status.role == RaftRole::Leader {
+        if status.role == RaftRole::Leader && !is_election_invisible {
             let is_new = !self.leader_by_term.contains_key(&status.term);
             let leader = *self.leader_by_term.entry(status.term).or_insert(id);
             assert_eq!(leader, id, "seed {}: two leaders in term {}", self.seed, status.term);

@@ -97,10 +97,10 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
     assert!(terms >= 4, "{terms} leaders");
 }
 
-/// With this seed, a term has two leaders if an only voter sends messages before its vote is on disk.
+/// With this seed, a power cut makes an only voter forget its election and the membership change before it.
 #[test]
-fn an_only_voter_stores_its_vote_before_it_sends_messages() {
-    simulate_faults(1700, 3, None);
+fn another_node_can_lead_the_term_of_a_forgotten_election() {
+    simulate_faults(16_646_733_796_646_902_286, 3, None);
 }
 
 #[test]
