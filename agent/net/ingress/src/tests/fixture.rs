@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdTcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tcp_connections::ConnectionLimiter;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -130,11 +130,13 @@ pub(super) struct TestProxy {
     table: watch::Sender<Arc<RoutingTable>>,
 }
 
+/// Returns a port that refuses connections until the test listens on it. Its socket stays open until the process ends, so
+/// the kernel gives the port to no other test.
 pub(super) fn free_port() -> u16 {
-    StdTcpListener::bind("127.0.0.1:0")
-        .and_then(|listener| listener.local_addr())
-        .expect("a free port")
-        .port()
+    let socket = Box::leak(Box::new(TcpSocket::new_v4().expect("a socket")));
+    socket.set_reuseaddr(true).expect("a socket option");
+    socket.bind(([0, 0, 0, 0], 0).into()).expect("a free port");
+    socket.local_addr().expect("an address").port()
 }
 
 impl TestProxy {

@@ -102,9 +102,12 @@ async fn start_goodbye_server() -> u16 {
     port
 }
 
-/// Returns a port on which nothing listens.
+/// Returns a port on which nothing listens. Its socket stays open, so the kernel gives the port to no other test.
 fn unused_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    let socket = Box::leak(Box::new(tokio::net::TcpSocket::new_v4().unwrap()));
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket.local_addr().unwrap().port()
 }
 
 /// Returns pseudorandom bytes. They do not repeat, so a test notices chunks that are lost or swapped.
