@@ -74,7 +74,7 @@ async fn requests_are_redirected() {
 async fn paths_are_changed_in_the_order_of_the_middlewares() {
     let (strip, add) =
         (json!({"stripPrefix": {"prefixes": ["/app", "/b/"]}}), json!({"addPrefix": {"prefix": "/admin"}}));
-    let replace = json!({"replacePathRegex": {"regex": "^/files-(.*)", "replacement": "/dav/$1"}});
+    let replace = json!({"replacePathRegex": {"regex": "^/files[-/](.*)", "replacement": "/dav/$1"}});
     let proxy = start_sites(&[
         site_with_middlewares("strip", std::slice::from_ref(&strip)),
         site_with_middlewares("both", &[strip, add]),
@@ -95,6 +95,7 @@ async fn paths_are_changed_in_the_order_of_the_middlewares() {
         ("both", "/x/%2e%2e/app/y", "/admin/y"),
         ("regex", "/v12/files-a%20b%25?x", "/dav/a%20b%25?x"),
         ("regex", "/v1/files-a%2Fb", "/dav/a%2Fb"),
+        ("regex", "/files%2Fa", "/dav/a"),
         ("regex", "/x/v1", "/x/v1"),
         ("fixed", "/x?y", "/index.php?y"),
     ] {
