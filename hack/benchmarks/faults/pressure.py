@@ -18,6 +18,10 @@ from benchmarks.harness.sampler import Sampler
 PODS = "/api/v1/namespaces/default/pods"
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 NODE_MEMORY = ["1G", "512M"]
+# The node of `--busy` leaves its pods as much memory as a node with 512 MB. It reserves 128 MiB more, because the agent and 30
+# shims of a development build fill the default reserve. The kernel would then drop the agent's code again and again.
+BUSY_NODE_MEMORY = "640M"
+BUSY_NODE_SETTINGS = 'reserved.memory = "288Mi"'
 NODE_DISK = "1G"
 # 30 pods that use 2 GB: a few with requests, which have to survive, and BestEffort pods.
 GUARANTEED_PODS = 3
@@ -235,10 +239,10 @@ def start_fork_bomb(api: ApiClient, report: PressureReport, memory: str) -> None
 
 
 @contextmanager
-def checked_node(report: PressureReport, memory: str, program: str | None) -> Generator[ApiClient]:
+def checked_node(report: PressureReport, memory: str, settings: str, program: str | None) -> Generator[ApiClient]:
     """A node with Guaranteed pods. At the end, checks that these and the agent still run, and how fast the API was."""
     options = ["--nodes", "1", "--no-workload", "--memory", memory, "--disk", NODE_DISK]
-    with lab.temporary_cluster(program, *options):
+    with lab.temporary_cluster(program, *options, prepare=lambda: lab.write_node_settings(settings)):
         api, agents = KeepAliveApiClient(), lab.agent_pids()
         kept_pods = [f"keep-{number}" for number in range(GUARANTEED_PODS)]
         for name in kept_pods:
@@ -263,8 +267,8 @@ def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
     BestEffort pods may be evicted, and neither the agent nor other pods may restart. The time of a pressure does not include
     the 30 seconds for which the node reports it after its end (`eviction.pressure_transition_period`)."""
     report = PressureReport(has_limits=not args.busy)
-    for memory in NODE_MEMORY[-1:] if args.busy else NODE_MEMORY:
-        with checked_node(report, memory, args.bin) as api:
+    for memory in [BUSY_NODE_MEMORY] if args.busy else NODE_MEMORY:
+        with checked_node(report, memory, BUSY_NODE_SETTINGS if args.busy else "", args.bin) as api:
             exceed_memory(api, report, memory)
             fill_disk(api, report, memory)
             start_fork_bomb(api, report, memory)

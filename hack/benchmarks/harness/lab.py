@@ -90,6 +90,12 @@ def temporary_cluster(program: str | None, *options: str, prepare: Callable[[], 
         yield
 
 
+def write_node_settings(settings: str) -> None:
+    """Adds lines to the config.toml of all nodes of a cluster that has not started yet."""
+    CLUSTER.directory.mkdir(parents=True, exist_ok=True)
+    (CLUSTER.directory / "config.extra.toml").write_text(settings)
+
+
 def run_on_node(number: int, *command: str, check: bool = True) -> str:
     return run_command("hack/node", "--name", CLUSTER.name, number, *command, check=check)
 

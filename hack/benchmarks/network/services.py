@@ -31,8 +31,7 @@ CLOSED_PORT = 7003
 
 
 def configure_network() -> None:
-    lab.CLUSTER.directory.mkdir(parents=True, exist_ok=True)
-    (lab.CLUSTER.directory / "config.extra.toml").write_text(f'service_cidr = "{SERVICE_CIDR}"\n')
+    lab.write_node_settings(f'service_cidr = "{SERVICE_CIDR}"')
 
 
 def lan_address() -> str:

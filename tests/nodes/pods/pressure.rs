@@ -1,5 +1,5 @@
-//! A node with 512 MB of memory under pressure: more pods than fit into memory, a full disk and a fork bomb.
-//! `hack/bench` has the scenario, because it also measures it, there also with 1 GB.
+//! A small node under pressure: more pods than fit into memory, a full disk and a fork bomb. `hack/bench` has the
+//! scenario, because it also measures it with a release build.
 
 use tests::TestCluster;
 
