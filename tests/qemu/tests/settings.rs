@@ -181,7 +181,7 @@ fn check_kernel_argument(guest: &mut Guest, seconds: u32) -> Result<()> {
 }
 
 fn check_hostname_and_timezone(guest: &mut Guest) -> Result<()> {
-    let output = guest.run_successfully("uname -n; date +%Z; command -v iw", MINUTE)?;
+    let output = guest.run_successfully("uname -n; date -d 2026-01-01 +%Z; command -v iw", MINUTE)?;
     assert_eq!(output.lines().collect::<Vec<_>>(), ["node7", "EET", "/usr/sbin/iw"]);
     let own_name =
         guest.run_successfully("resolvectl query --protocol=mdns node7.local || resolvectl", MINUTE)?;
