@@ -21,9 +21,9 @@ const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first status of a pod waits for the pod's address, which saves one synchronous write on each voter.
 /// The address itself is never delayed, because network policies need it.
 const FIRST_STATUS_DELAY: Duration = Duration::from_millis(500);
-/// How long the status of a pod in a crash loop waits for the result of a restart. Each status costs every voter's card
-/// about 5 KB, and a restart has two statuses before its result.
-const RESTART_STATUS_DELAY: Duration = Duration::from_secs(2);
+/// How long a [transient](is_transient) status waits for the next status to replace it. Each status costs every voter's
+/// card about 5 KB, and a restart has two statuses before its result.
+const TRANSIENT_STATUS_DELAY: Duration = Duration::from_secs(2);
 /// Pause between two repairs of a status that another client keeps overwriting. Each repair doubles it.
 const INITIAL_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(300);
@@ -195,9 +195,9 @@ pub async fn run_status_writer(
                     || !desired
                         .status
                         .as_ref()
-                        .is_some_and(|status| is_only_restart_progress(written, status))
+                        .is_some_and(|status| is_transient(written, status, &desired.pod))
             };
-            let _ = tokio::time::timeout(RESTART_STATUS_DELAY, desired_status.wait_for(is_urgent)).await;
+            let _ = tokio::time::timeout(TRANSIENT_STATUS_DELAY, desired_status.wait_for(is_urgent)).await;
         }
         let current = desired_status.borrow_and_update().clone();
         let result = with_timeout(write_status_and_delete(&mut writer, current)).await;
@@ -223,11 +223,30 @@ pub async fn run_status_writer(
     }
 }
 
+/// Whether `new` shows only a step of a container's start, so that the next status can replace it.
+fn is_transient(old: &PodStatus, new: &PodStatus, pod: &Pod) -> bool {
+    is_about_to_be_ready(old, new, pod)
+        || is_only_restart_progress(old, new)
+        || is_only_replacing_images(old, new, pod)
+}
+
+/// Whether a new pod has a container that will be ready when it has run for the minimum time. In upstream, a pod without
+/// probes is ready as soon as it is `Running`, so clients often wait only for the phase.
+fn is_about_to_be_ready(old: &PodStatus, new: &PodStatus, pod: &Pod) -> bool {
+    let mut containers = new.container_statuses.iter().flatten();
+    (old.phase.as_deref(), new.phase.as_deref()) == (Some("Pending"), Some("Running"))
+        && old.pod_ips == new.pod_ips
+        && containers.any(|c| c.started == Some(true) && !c.ready && !has_probe(pod, &c.name))
+}
+
+/// Whether a probe decides when the container is ready.
+fn has_probe(pod: &Pod, container_name: &str) -> bool {
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    containers.any(|c| c.name == container_name && (c.startup_probe.is_some() || c.readiness_probe.is_some()))
+}
+
 /// Whether the only change is that containers have left `CrashLoopBackOff`, and are neither ready nor waiting again.
 fn is_only_restart_progress(old: &PodStatus, new: &PodStatus) -> bool {
-    fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
-        container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
-    }
     let mut without_restarts = new.clone();
     let containers = without_restarts.container_statuses.iter_mut().flatten();
     for (container, old_container) in containers.zip(old.container_statuses.iter().flatten()) {
@@ -239,6 +258,38 @@ fn is_only_restart_progress(old: &PodStatus, new: &PodStatus) -> bool {
         }
     }
     new != old && without_restarts == *old
+}
+
+/// Whether the only change is that ready containers are getting a new image. Upstream stops and starts a container
+/// between two statuses, so clients expect the pod to stay ready during a quick replacement. A container with a startup or
+/// readiness probe does not count, because it must get no traffic before the probe passes.
+fn is_only_replacing_images(old: &PodStatus, new: &PodStatus, pod: &Pod) -> bool {
+    let pairs = old.container_statuses.iter().flatten().zip(new.container_statuses.iter().flatten());
+    let mut changes = pairs.filter(|(old, new)| old != new);
+    let are_replacements = changes.clone().all(|(old, new)| {
+        old.ready && old.image != new.image && waiting_reason(new).is_none() && !has_probe(pod, &new.name)
+    });
+    // A status already has the new image while the old container stops.
+    let is_unfinished = changes.any(|(old, new)| !new.ready || new.container_id == old.container_id);
+    are_replacements && is_unfinished && !has_changed_besides_containers(old, new)
+}
+
+fn has_changed_besides_containers(old: &PodStatus, new: &PodStatus) -> bool {
+    let has_unready_container = new.container_statuses.iter().flatten().any(|container| !container.ready);
+    let has_changed = |condition: &PodCondition| {
+        let follows_containers =
+            has_unready_container && matches!(&*condition.type_, "Ready" | "ContainersReady");
+        let mut old_conditions = old.conditions.iter().flatten();
+        !follows_containers
+            && !old_conditions.any(|c| c.type_ == condition.type_ && c.status == condition.status)
+    };
+    (&old.phase, &old.pod_ips) != (&new.phase, &new.pod_ips)
+        || old.init_container_statuses != new.init_container_statuses
+        || new.conditions.iter().flatten().any(has_changed)
+}
+
+fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
+    container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
 }
 
 async fn write_status_and_delete(
@@ -310,5 +361,47 @@ async fn ignore_error_if_pod_is_gone(
             _ => Ok(()),
         },
         _ => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn status(image: &str, is_ready: bool, is_other_ready: bool) -> PodStatus {
+        let containers = json!([
+            {"name": "c", "image": image, "ready": is_ready},
+            {"name": "other", "ready": is_other_ready},
+        ]);
+        serde_json::from_value(json!({"containerStatuses": containers})).unwrap()
+    }
+
+    fn is_delayed(container: &Value, new: &PodStatus) -> bool {
+        let pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+        is_only_replacing_images(&status("old", true, true), new, &pod)
+    }
+
+    #[test]
+    fn new_image_delays_neither_a_probed_container_nor_another_failure() {
+        let (container, replacing) = (json!({"name": "c"}), status("new", false, true));
+        assert!(is_delayed(&container, &replacing));
+        assert!(!is_delayed(&json!({"name": "c", "readinessProbe": {}}), &replacing));
+        assert!(!is_delayed(&json!({"name": "c", "startupProbe": {}}), &replacing));
+        assert!(!is_delayed(&container, &status("new", false, false)));
+        assert!(!is_delayed(&container, &status("old", false, true)));
+        assert!(!is_delayed(&container, &PodStatus { phase: Some("Failed".into()), ..replacing }));
+    }
+
+    #[test]
+    fn new_image_delays_only_the_conditions_that_it_causes() {
+        for (kind, is_container_ready, expected) in
+            [("Ready", false, true), ("Ready", true, false), ("Gate", false, false)]
+        {
+            let conditions = serde_json::from_value(json!([{"type": kind, "status": "False"}])).unwrap();
+            let new = PodStatus { conditions, ..status("new", is_container_ready, true) };
+            assert_eq!(is_delayed(&json!({"name": "c"}), &new), expected, "{kind} {is_container_ready}");
+        }
     }
 }

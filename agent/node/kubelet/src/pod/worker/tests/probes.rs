@@ -41,9 +41,7 @@ async fn hook_follows_redirects_and_succeeds_with_any_status() {
 async fn program_that_ends_at_once_is_never_ready() {
     let harness = KubeletHarness::new();
     harness.create_pod(single_container_spec("serve"));
-    let is_running = |pod: &Value| pod["status"]["phase"] == "Running";
-    let pod = harness.api.wait_until(POD_PATH, "running", is_running).await;
-    assert_eq!(condition_status(&pod, "Ready"), "False");
+    harness.api.wait_for_event("Started").await;
     // The process has ended, and the runtime has not recorded its exit yet. No process has this ID.
     let id = harness.runtime.running_container_id("c").unwrap();
     harness.runtime.lock_state().containers.get_mut(&id).unwrap().pid = Some(i32::MAX.cast_unsigned());

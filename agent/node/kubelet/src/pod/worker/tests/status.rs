@@ -151,3 +151,46 @@ async fn restart_in_a_crash_loop_writes_one_status_whether_or_not_the_container_
         assert_eq!(harness.api.lock_state().status_write_count, write_count + 1);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn pod_without_probes_is_ready_as_soon_as_it_is_running() {
+    let harness = KubeletHarness::new();
+    harness.runtime.lock_state().missing_images.insert("img".into());
+    harness.create_pod(single_container_spec("serve"));
+    harness.api.wait_until(POD_PATH, "addressed", |pod| pod["status"]["podIP"].is_string()).await;
+    harness.runtime.lock_state().missing_images.clear();
+    let pod = harness.api.wait_until(POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
+    assert_eq!(condition_status(&pod, "Ready"), "True");
+}
+
+/// Starts a pod, and changes its image when it is ready. Returns the time of the change.
+async fn replace_image(harness: &KubeletHarness, image: &str) -> tokio::time::Instant {
+    harness.create_pod(single_container_spec("serve"));
+    harness.wait_until_pod_ready().await;
+    overwrite(harness, POD_PATH, |pod| pod["spec"]["containers"][0]["image"] = json!(image));
+    tokio::time::Instant::now()
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_without_probes_stays_ready_while_its_image_is_replaced() {
+    let harness = KubeletHarness::new();
+    let changed_at = replace_image(&harness, "img:2").await;
+    let write_count = harness.api.lock_state().status_write_count;
+    let is_restarted = |pod: &Value| pod["status"]["containerStatuses"][0]["restartCount"] == 1;
+    let pod = harness.api.wait_until(POD_PATH, "restarted", is_restarted).await;
+    assert_eq!(condition_status(&pod, "Ready"), "True");
+    assert_eq!(harness.api.lock_state().status_write_count, write_count + 1);
+    assert_eq!(changed_at.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_is_not_ready_if_the_pull_of_its_new_image_fails_or_is_slow() {
+    for (image, expected_seconds) in [("missing", 0), ("stalled", 2)] {
+        let harness = KubeletHarness::new();
+        harness.runtime.lock_state().missing_images.insert("missing".into());
+        harness.runtime.lock_state().stalled_images.insert("stalled".into());
+        let changed_at = replace_image(&harness, image).await;
+        harness.api.wait_until(POD_PATH, "not ready", |pod| condition_status(pod, "Ready") == "False").await;
+        assert_eq!(changed_at.elapsed().as_secs(), expected_seconds, "{image}");
+    }
+}
