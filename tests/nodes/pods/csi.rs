@@ -183,7 +183,11 @@ fn driver_mounts_expands_and_measures_volumes() {
     let metric = r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="db"} 13"#;
     csi.cluster.wait_until_ok("the kubelet has measured the volume", |cluster| {
         let metrics = cluster.get_from_api(1, "/api/v1/nodes/node2/proxy/metrics")?;
-        metrics.lines().any(|line| line == metric).then_some(()).ok_or(metrics)
+        let samples: Vec<_> =
+            metrics.lines().filter(|line| line.starts_with("kubelet_volume_stats_used")).collect();
+        (samples == [metric])
+            .then_some(())
+            .ok_or_else(|| format!("the samples of used bytes are {samples:?}"))
     });
     csi.cluster.run(1, "kubectl delete pod second");
     check_expansion(csi);

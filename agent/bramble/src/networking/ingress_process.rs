@@ -17,11 +17,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use api_client::ApiClient;
 use axum::body::Body;
-use bramble_control_plane::peers::node_client::{HyperTlsStream, create_http2_client};
+use bramble_control_plane::peers::node_client::{Http2Client, HyperTlsStream};
 use bramble_control_plane::state::node_files::NodeFiles;
 use bytes::Bytes;
 use cluster::pki;
-use http::{Request, Uri, Version};
+use http::{Request, Uri};
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use ingress::{IngressPorts, IngressProxyConfig};
@@ -132,15 +132,10 @@ fn local_api_client(files: NodeFiles, api_port: u16, has_left_cluster: Arc<Notif
     let connect = move |_: Uri| -> Pin<Box<dyn Future<Output = Result<HyperTlsStream, BoxError>> + Send>> {
         Box::pin(connect_to_local_api(files.clone(), api_port, has_left_cluster.clone()))
     };
-    let client = create_http2_client(tower::service_fn(connect));
-    ApiClient::new(tower::service_fn(move |mut request: Request<Full<Bytes>>| {
+    let client = Http2Client::new(tower::service_fn(connect));
+    ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| {
         let client = client.clone();
-        async move {
-            let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-            *request.uri_mut() = format!("https://{}{path}", pki::API_SERVER_DNS_NAME).parse()?;
-            *request.version_mut() = Version::HTTP_2;
-            Ok::<_, BoxError>(client.request(request.map(Body::new)).await?)
-        }
+        async move { client.send_request(request.map(Body::new)).await }
     }))
 }
 

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use cluster::pki::{self, MASTERS_GROUP, NODE_USER_PREFIX, NODES_GROUP};
 use http::{Request, Response, Uri};
 use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, Connected, Connection};
+use hyper_util::client::legacy::{Client, Error as ClientError};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
 use tower::{BoxError, Service};
 
 use crate::peers::node_stream::LeaderDialer;
@@ -121,7 +122,7 @@ impl Service<Request<Full<Bytes>>> for NodeClient {
 }
 
 /// The HTTP client with the Raft id of the leader and the TLS configuration when it was created.
-type ConnectionToLeader = (Option<u64>, Arc<ClientConfig>, Client<LeaderConnector, Body>);
+type ConnectionToLeader = (Option<u64>, Arc<ClientConfig>, Http2Client<LeaderConnector>);
 
 /// An HTTP/2 client with one connection to the current leader. After a change of leader or of this node's
 /// certificate it connects again, while requests on the old connection continue.
@@ -139,7 +140,7 @@ impl RemoteApiClient {
         Self { dialer, tls, current_connection: Arc::default(), failed_connects: Arc::default() }
     }
 
-    fn client_for_current_leader(&self) -> Client<LeaderConnector, Body> {
+    fn client_for_current_leader(&self) -> Http2Client<LeaderConnector> {
         let (leader, tls) = (self.dialer.raft_status.borrow().leader, self.tls.borrow().clone());
         let mut current = self.current_connection.lock();
         match &*current {
@@ -150,7 +151,7 @@ impl RemoteApiClient {
                     tls: tls.clone(),
                     failed_connects: self.failed_connects.clone(),
                 };
-                let client = create_http2_client(connector);
+                let client = Http2Client::new(connector);
                 *current = Some((leader, tls, client.clone()));
                 client
             }
@@ -161,9 +162,6 @@ impl RemoteApiClient {
     /// others with a connect error. They have not been sent, so they are retried. If the leader is unreachable,
     /// they fail at once.
     async fn send_request(&self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
-        let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-        *request.uri_mut() = format!("https://{}{path}", pki::API_SERVER_DNS_NAME).parse()?;
-        *request.version_mut() = http::Version::HTTP_2;
         request.headers_mut().remove(http::header::HOST);
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
@@ -173,25 +171,42 @@ impl RemoteApiClient {
             || self.failed_connects.load(Ordering::SeqCst) == earlier_failures && Instant::now() < deadline;
         loop {
             let request = Request::from_parts(head.clone(), Body::from(body.clone()));
-            match self.client_for_current_leader().request(request).await {
-                Err(error) if error.is_connect() && may_retry() => {}
-                result => return Ok(result?.map(Body::new)),
+            match self.client_for_current_leader().send_request(request).await {
+                Err(error) if error.downcast_ref().is_some_and(ClientError::is_connect) && may_retry() => {}
+                result => return result,
             }
         }
     }
 }
 
-/// Creates an HTTP/2 client that detects with pings when the other end has vanished. All clients have the same type of
-/// body, so the program contains the code of HTTP/2 for it only once.
-pub fn create_http2_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
-    Client::builder(TokioExecutor::new())
-        .http2_only(true)
-        .timer(TokioTimer::new())
-        .pool_timer(TokioTimer::new())
-        .http2_keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .http2_keep_alive_timeout(HTTP2_KEEP_ALIVE)
-        .http2_keep_alive_while_idle(false)
-        .build(connector)
+/// An HTTP/2 client of the API that detects with pings when the server has vanished. All clients have the same type of
+/// body, so the program contains hyper's generic code only once.
+#[derive(Clone)]
+pub struct Http2Client<C>(Client<C, Body>);
+
+impl<C: Connect + Clone + Send + Sync + 'static> Http2Client<C> {
+    pub fn new(connector: C) -> Self {
+        let client = Client::builder(TokioExecutor::new())
+            .http2_only(true)
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .http2_keep_alive_interval(HTTP2_KEEP_ALIVE)
+            .http2_keep_alive_timeout(HTTP2_KEEP_ALIVE)
+            .http2_keep_alive_while_idle(false)
+            .build(connector);
+        Self(client)
+    }
+
+    /// Sends a request in its own task, because hyper opens the shared connection inside the first request. A caller that
+    /// stops polling its watch to send another request would otherwise block all requests forever. Dropping the future
+    /// cancels the request.
+    pub async fn send_request(&self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        *request.uri_mut() = format!("https://{}{path}", pki::API_SERVER_DNS_NAME).parse()?;
+        *request.version_mut() = http::Version::HTTP_2;
+        let response = AbortOnDropHandle::new(tokio::spawn(self.0.request(request))).await??;
+        Ok(response.map(Body::new))
+    }
 }
 
 /// Opens TLS connections to the leader for hyper.
@@ -309,6 +324,14 @@ mod tests {
             stream.write_all(&[STREAM_ACCEPTED]).await.unwrap();
             self.tls.accept(stream).await.unwrap()
         }
+
+        async fn serve_echo(self) {
+            let stream = TokioIo::new(self.accept().await);
+            let echo = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async {
+                Ok::<_, Infallible>(Response::new(request.into_body()))
+            });
+            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(stream, echo).await;
+        }
     }
 
     async fn new_leader_and_client() -> (FakeLeader, RemoteApiClient) {
@@ -366,15 +389,19 @@ mod tests {
         let _unanswered_stream = leader.read_preface().await;
         let waiting_request = start_post(&client).await;
         connecting_request.abort();
-        tokio::spawn(async move {
-            let stream = TokioIo::new(leader.accept().await);
-            let echo = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async {
-                Ok::<_, Infallible>(Response::new(request.into_body()))
-            });
-            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(stream, echo).await;
-        });
+        tokio::spawn(leader.serve_echo());
         let response = waiting_request.await.unwrap().unwrap();
         assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "content");
+    }
+
+    #[tokio::test]
+    async fn request_is_sent_while_the_one_that_connects_is_not_polled() {
+        let (leader, client) = new_leader_and_client().await;
+        tokio::spawn(leader.serve_echo());
+        let mut connecting_request = std::pin::pin!(client.send_request(Request::default()));
+        assert!(futures::poll!(&mut connecting_request).is_pending());
+        let response = timeout(Duration::from_secs(60), client.send_request(Request::default())).await;
+        assert_eq!(response.expect("the request is not blocked").unwrap().status(), 200);
     }
 
     #[tokio::test]
