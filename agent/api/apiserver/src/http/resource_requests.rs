@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::RequestHandler;
 use super::audit::AuditTrail;
-use super::client_limits::{REQUEST_BYTES, RequestWork, admit_with_body};
+use super::client_limits::{ComponentRequest, REQUEST_BYTES, RequestWork, admit_with_body};
 use super::encoding::node_projection::NodeProjection;
 use super::encoding::raw_list::RawList;
 use super::encoding::request_body;
@@ -93,7 +93,11 @@ impl RequestHandler {
             attributes.subresource = "log";
         }
         let trail = AuditTrail::from_request(&request);
-        let turn = self.node_authorizations.wait_for_turn(&user, &target).await?;
+        // The leader's own kubelet runs requests in its tasks. A watch that the kubelet stops polling would keep its turn.
+        let turn = match request.extensions().get::<ComponentRequest>() {
+            Some(_) => None,
+            None => self.node_authorizations.wait_for_turn(&user, &target).await?,
+        };
         self.authorize(&user, &attributes, &trail)?;
         drop(turn);
         let request = if is_forwarded(&target) {

@@ -211,6 +211,20 @@ async fn burst_of_watches_from_a_node_does_not_delay_other_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn kubelet_of_the_leader_is_not_blocked_by_requests_that_it_does_not_poll() {
+    let node = SmallNode::new().await;
+    let request = || request_of(&kubelet("n1"), Method::GET, CONFIG_MAPS_PATH, Body::empty());
+    let mut unpolled_requests: Vec<_> =
+        (0..8).map(|_| node.server.api.handle_in_process(request()).boxed()).collect();
+    for unpolled in &mut unpolled_requests {
+        // The first poll only yields, and the second poll reaches the authorization.
+        assert!(futures::poll!(&mut *unpolled).is_pending());
+        assert!(futures::poll!(unpolled).is_pending());
+    }
+    assert_eq!(node.server.api.handle_in_process(request()).await.status(), 200);
+}
+
+#[tokio::test(start_paused = true)]
 async fn bodies_of_waiting_requests_are_limited() {
     let (node, noisy) = (SmallNode::new().await, kubelet("n1"));
     let _unread_lists = node.exhaust_share(&noisy, CONFIG_MAPS_PATH).await;
