@@ -68,7 +68,7 @@ def measure_boots() -> dict[str, float]:
 
 def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
     """Sizes of the newest card images, and boots in QEMU. The times are from full emulation on this machine, not from a Pi. Idle
-    memory is the output of `free` on raspi3b."""
+    memory is what `free` reports as used on raspi3b, without the kernel's per-CPU lists of free pages."""
     lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []
     sizes = measure_sizes()

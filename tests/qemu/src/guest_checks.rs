@@ -45,11 +45,18 @@ pub fn boot_times(guest: &mut Guest) -> Result<(f64, f64)> {
     Ok((login / 1e6, ready_at.trim().parse::<f64>()? - booted_at.trim().parse::<f64>()?))
 }
 
-/// Memory that the whole system uses, in MB as reported by `free`.
+/// Memory that the whole system uses, in MB. Unlike `free`, this does not count the kernel's per-CPU lists of free pages,
+/// which can hold tens of megabytes after a program has ended.
 pub fn used_memory(guest: &mut Guest) -> Result<f64> {
-    let output =
-        guest.run_successfully("free --mega | sed -n 's/^Mem: *[0-9]* *\\([0-9]*\\).*/\\1/p'", MINUTE)?;
-    output.trim().parse().with_context(|| output.clone())
+    let command = "echo PageSize: $(getconf PAGESIZE); grep -h : /proc/meminfo /proc/zoneinfo";
+    let output = guest.run_successfully(command, MINUTE)?;
+    let sum = |label: &str| {
+        let values = output.lines().filter_map(|line| line.trim().strip_prefix(label));
+        let numbers = values.filter_map(|value| value.trim_end_matches("kB").trim().parse::<f64>().ok());
+        numbers.reduce(|a, b| a + b).with_context(|| format!("{label} is missing in {output}"))
+    };
+    let per_cpu_free_bytes = sum("count:")? * sum("PageSize:")?;
+    Ok(((sum("MemTotal:")? - sum("MemAvailable:")?) * 1024.0 - per_cpu_free_bytes) / 1e6)
 }
 
 /// Waits for a default route, because the shell on the console starts before the network is up.
