@@ -110,7 +110,8 @@ def measure_board(args: argparse.Namespace) -> tuple[str, list[str]]:
     * **helm install** installs a generated chart with ten CustomResourceDefinitions (2 MB together) and 20 small objects.
     * A **cold start** reads the programs and the state from the card, and ends when a write and a list of all pods have
       succeeded. Upstream starts only etcd and kube-apiserver for it.
-    * A **pod start** ends with the phase Running. The **pull** adds a gzip layer of 19 MB that unpacks to 1,000 files and 32 MB.
+    * A **pod start** ends with the phase Running, which a pod without probes reports 500 ms after its start.
+      The **pull** adds a gzip layer of 19 MB that unpacks to 1,000 files and 32 MB.
     * The **rollout** replaces nginx pods with the default strategy. Their readiness probe runs every second.
     * In the **power cut**, all agents start at the same moment with an empty page cache. The time excludes
       [the boot of the system](#card-images). Each site is one nginx pod with an Ingress, a ConfigMap, a Secret, and probes with
