@@ -91,7 +91,7 @@ def temporary_cluster(program: str | None, *options: str, prepare: Callable[[], 
 
 
 def write_node_settings(settings: str) -> None:
-    """Adds lines to the config.toml of all nodes of a cluster that has not started yet."""
+    """Sets the additional lines in the config.toml of all nodes of a cluster that has not started yet."""
     CLUSTER.directory.mkdir(parents=True, exist_ok=True)
     (CLUSTER.directory / "config.extra.toml").write_text(settings)
 

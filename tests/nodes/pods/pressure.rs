@@ -1,5 +1,5 @@
 //! A small node under pressure: more pods than fit into memory, a full disk and a fork bomb. `hack/bench` has the
-//! scenario, because it also measures it with a release build.
+//! scenario, because the benchmark measures the same steps with a release build.
 
 use tests::TestCluster;
 

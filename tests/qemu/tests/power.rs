@@ -128,7 +128,8 @@ fn boot_after_power_cut(guest: &mut Guest, slots: &[Slot], wait_for_shell: bool)
         guest.wait_for_shell()?;
         guest.run_successfully(&format!("grep bramble.slot={slot} /proc/cmdline"), MINUTE)?;
         // `/init` has repaired the boot partition after the power cut. Standard input is closed, because fsck
-        // would read its answers from the console. The commit of a trial holds the lock while it writes to the partition.
+        // would read its answers from the console. The card locks `/boot` while it commits an update, and fsck
+        // would report those unfinished writes as damage.
         guest.run_successfully("flock /boot fsck.fat -n $(findmnt -no SOURCE /boot) < /dev/null", MINUTE)?;
     }
     guest.power_off();
