@@ -60,6 +60,8 @@ struct Simulation {
     proposed_values: BTreeMap<String, BTreeSet<u64>>,
     /// The leader of each term.
     leader_by_term: BTreeMap<u64, u64>,
+    /// The only voters that led a term before another node or a client could notice their election.
+    invisible_leader_by_term: BTreeMap<u64, u64>,
     /// The records at each revision, from the first replica that reached it.
     records_by_revision: BTreeMap<Revision, Vec<KvRecord>>,
     history: ClusterHistory,
@@ -91,6 +93,7 @@ impl Simulation {
             acknowledged: BTreeMap::new(),
             proposed_values: BTreeMap::new(),
             leader_by_term: BTreeMap::new(),
+            invisible_leader_by_term: BTreeMap::new(),
             records_by_revision: BTreeMap::new(),
             history: ClusterHistory::default(),
             injected_bug,
@@ -233,7 +236,9 @@ impl Simulation {
             self.messages_in_transit.push(wire::decode_message(bytes).unwrap());
         }
         self.history.check_committed_entries(core);
-        if status.role == RaftRole::Leader && !is_election_invisible {
+        if status.role == RaftRole::Leader && is_election_invisible {
+            self.invisible_leader_by_term.entry(status.term).or_insert(id);
+        } else if status.role == RaftRole::Leader {
             let is_new = !self.leader_by_term.contains_key(&status.term);
             let leader = *self.leader_by_term.entry(status.term).or_insert(id);
             assert_eq!(leader, id, "seed {}: two leaders in term {}", self.seed, status.term);

@@ -100,7 +100,9 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
 /// With this seed, a power cut makes an only voter forget its election and the membership change before it.
 #[test]
 fn another_node_can_lead_the_term_of_a_forgotten_election() {
-    simulate_faults(16_646_733_796_646_902_286, 3, None);
+    let sim = simulate_faults(16_646_733_796_646_902_286, 3, None);
+    let has_other_leader = |(term, id)| sim.leader_by_term.get(term).is_some_and(|leader| leader != id);
+    assert!(sim.invisible_leader_by_term.iter().any(has_other_leader), "the seed no longer has this case");
 }
 
 #[test]

@@ -163,6 +163,23 @@ async fn pod_without_probes_is_ready_as_soon_as_it_is_running() {
     assert_eq!(condition_status(&pod, "Ready"), "True");
 }
 
+#[tokio::test(start_paused = true)]
+async fn pod_with_a_readiness_probe_is_running_as_soon_as_it_has_started() {
+    let harness = KubeletHarness::new();
+    harness.runtime.lock_state().missing_images.insert("img".into());
+    let mut spec = single_container_spec("serve");
+    spec["containers"][0]["readinessProbe"] =
+        json!({"exec": {"command": ["true"]}, "initialDelaySeconds": 60});
+    harness.create_pod(spec);
+    harness.api.wait_until(POD_PATH, "addressed", |pod| pod["status"]["podIP"].is_string()).await;
+    harness.runtime.lock_state().missing_images.clear();
+    harness.api.wait_for_event("Started").await;
+    let started_at = Instant::now();
+    let pod = harness.api.wait_until(POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
+    assert_eq!(condition_status(&pod, "Ready"), "False");
+    assert_eq!(started_at.elapsed().as_secs(), 0);
+}
+
 /// Starts a pod, and changes its image when it is ready. Returns the time of the change.
 async fn replace_image(harness: &KubeletHarness, image: &str) -> tokio::time::Instant {
     harness.create_pod(single_container_spec("serve"));
