@@ -152,13 +152,18 @@ async fn restart_in_a_crash_loop_writes_one_status_whether_or_not_the_container_
     }
 }
 
+/// Withholds the image until the pod's address is published, because a status with a new address never waits.
+async fn start_pod_after_its_address(harness: &KubeletHarness, spec: Value) {
+    harness.runtime.lock_state().missing_images.insert("img".into());
+    harness.create_pod(spec);
+    harness.api.wait_until(POD_PATH, "addressed", |pod| pod["status"]["podIP"].is_string()).await;
+    harness.runtime.lock_state().missing_images.clear();
+}
+
 #[tokio::test(start_paused = true)]
 async fn pod_without_probes_is_ready_as_soon_as_it_is_running() {
     let harness = KubeletHarness::new();
-    harness.runtime.lock_state().missing_images.insert("img".into());
-    harness.create_pod(single_container_spec("serve"));
-    harness.api.wait_until(POD_PATH, "addressed", |pod| pod["status"]["podIP"].is_string()).await;
-    harness.runtime.lock_state().missing_images.clear();
+    start_pod_after_its_address(&harness, single_container_spec("serve")).await;
     let pod = harness.api.wait_until(POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
     assert_eq!(condition_status(&pod, "Ready"), "True");
 }
@@ -166,13 +171,10 @@ async fn pod_without_probes_is_ready_as_soon_as_it_is_running() {
 #[tokio::test(start_paused = true)]
 async fn pod_with_a_readiness_probe_is_running_as_soon_as_it_has_started() {
     let harness = KubeletHarness::new();
-    harness.runtime.lock_state().missing_images.insert("img".into());
     let mut spec = single_container_spec("serve");
     spec["containers"][0]["readinessProbe"] =
         json!({"exec": {"command": ["true"]}, "initialDelaySeconds": 60});
-    harness.create_pod(spec);
-    harness.api.wait_until(POD_PATH, "addressed", |pod| pod["status"]["podIP"].is_string()).await;
-    harness.runtime.lock_state().missing_images.clear();
+    start_pod_after_its_address(&harness, spec).await;
     harness.api.wait_for_event("Started").await;
     let started_at = Instant::now();
     let pod = harness.api.wait_until(POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
