@@ -76,6 +76,8 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     assert_eq!(cluster.run(1, READ_VOLUME).trim(), written_text.trim());
     let info = cluster.run(1, "kube-config info");
     assert!(info.contains("role: none"), "{info}");
+    // Node 3 can have won an election between the two power cuts. A restore is refused until it has stepped down.
+    cluster.wait_for_agent(3, "knows no leader", |info| info.leader.is_none());
     // The full restore has to unpack the volume again, this time from a pipe.
     cluster.run(1, "rm -r /var/lib/bramble/volumes/*");
     cluster.run(1, "cat /root/cluster.backup | kube-config restore -");
