@@ -85,16 +85,19 @@ def pod_manifest(name: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
 
 
-def measure_single_starts(api: ApiClient, rounds: int) -> list[float]:
+def measure_single_starts(api: ApiClient, rounds: int, *, has_probe: bool) -> list[float]:
     times_ms: list[float] = []
     for number in range(rounds + WARM_UP_PODS):
-        name = f"start-{number}-{os.getpid()}"
+        name = f"start-{number}-{os.getpid()}{'-probe' if has_probe else ''}"
+        pod = pod_manifest(name)
+        if has_probe:
+            pod["spec"]["containers"][0]["readinessProbe"] = {"exec": {"command": ["true"]}}
         version = api.request("GET", PODS_PATH)["metadata"]["resourceVersion"]
         events = api.watch(f"{PODS_PATH}?watch=true&resourceVersion={version}&fieldSelector=metadata.name={name}")
         connection = api.new_connection()
         connection.connect()
         start_time = time.monotonic()
-        api.request("POST", PODS_PATH, pod_manifest(name), connection)
+        api.request("POST", PODS_PATH, pod, connection)
         for event in events:
             if event["object"].get("status", {}).get("phase") == "Running":
                 break
@@ -151,11 +154,13 @@ def median_shim_memory_kib(agent: Path) -> float:
 def measure_pod_start(rounds: int) -> str:
     """From the create request to the watch event with the phase Running, image present. The bursts of 30 pods run on the
     leader, so the heap is that of an agent with the control plane and the kubelet. It is read 15 s after the last pod is gone,
-    while the store still has the events of all pods. The pods have no probes, so they report Running 500 ms after their start."""
+    while the store still has the events of all pods. Only the pods of the first row have a probe. The others report Running
+    500 ms after their start, when they become ready."""
     api, node = ApiClient(), failover.find_leader()
     agent = Path(f"/proc/{lab.agent_pids()[node]}")
     heap_before_kib = anonymous_memory_kib(agent)
-    single_times_ms = measure_single_starts(api, rounds)
+    probe_times_ms = measure_single_starts(api, rounds, has_probe=True)
+    single_times_ms = measure_single_starts(api, rounds, has_probe=False)
     burst_times_ms: list[float] = []
     shim_sizes_kib: list[float] = []
     for _ in range(math.ceil(rounds * BURST_PODS_PER_ROUND / BURST_PODS)):
@@ -166,7 +171,8 @@ def measure_pod_start(rounds: int) -> str:
     heap, pod_count = "heap (anonymous memory) of the agent", len(burst_times_ms) * BURST_PODS
     return report.format_table(
         {
-            "API create -> Running, ms": single_times_ms,
+            "API create -> Running, with a readiness probe, ms": probe_times_ms,
+            "API create -> Running, without probes, ms": single_times_ms,
             f"{BURST_PODS} pods at once on one node, ms": burst_times_ms,
             "private memory of each container's shim, KiB": shim_sizes_kib,
             f"{heap} before, MiB": [heap_before_kib / 1024],
