@@ -91,7 +91,7 @@ def run_commits(program: Path, address: str, clients: int, commits: int) -> Resu
 def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Commits of 500 bytes per second, each on disk before the response, next to etcd 3.5 of Debian 13 on the same file system.
     The same client sends the same gRPC requests without TLS to etcd and to a minimal server in front of Bramble's store, in turn.
-    The ratio is that of two runs which follow each other."""
+    The ratio is that of two runs which follow each other. The benchmark fails below twice etcd's rate, or above its p99."""
     program = measured_program("store-bench", args.bin)
     columns = ["clients", "Bramble, 1/s", "etcd, 1/s", "ratio: min, median, max", "Bramble, p99", "etcd, p99"]
     lines = [f"| {' | '.join(columns)} |", "|---" * len(columns) + "|"]
@@ -114,7 +114,7 @@ def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
                 spread = f"{min(ratios):.1f}, {ratio:.1f}, {max(ratios):.1f}"
                 lines.append(f"| {clients} | {rates[0]:.0f} | {rates[1]:.0f} | {spread} | {p99[0]:.2f} ms | {p99[1]:.2f} ms |")
                 if ratio < MIN_RATIO or p99[0] > p99[1]:
-                    missed.append(f"store with {clients} clients")
+                    missed.append("store with one client" if clients == 1 else f"store with {clients} clients")
     return "\n".join(lines), missed
 
 
