@@ -154,8 +154,8 @@ def median_shim_memory_kib(agent: Path) -> float:
 def measure_pod_start(rounds: int) -> str:
     """From the create request to the watch event with the phase Running, image present. The bursts of 30 pods run on the
     leader, so the heap is that of an agent with the control plane and the kubelet. It is read 15 s after the last pod is gone,
-    while the store still has the events of all pods. Only the pods of the first row have a probe. The others report Running
-    500 ms after their start, when they become ready."""
+    while the store still has the events of all pods. A pod with a readiness probe reports Running when its container starts.
+    A pod without probes, as in the bursts, reports Running 500 ms later, when it becomes ready."""
     api, node = ApiClient(), failover.find_leader()
     agent = Path(f"/proc/{lab.agent_pids()[node]}")
     heap_before_kib = anonymous_memory_kib(agent)

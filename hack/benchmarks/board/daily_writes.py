@@ -208,4 +208,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
         for node in results
         if results[node][row] >= LIMIT_BYTES_PER_DAY
     ]
-    return f"{format_results(results)}\n\nThe first total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed
+    remark = (
+        f"The first total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.\n"
+        "These minutes can include the deletion of a downloaded layer, which happens once, 15 minutes after a pull."
+    )
+    return f"{format_results(results)}\n\n{remark}", missed
