@@ -23,7 +23,7 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, nodePort: 30081}
 /// Uses a service until the file `stop` exists: short connections, one that stays open, and DNS queries. Creates the file
 /// `started-PORT`, and prints the number of requests. Fails if one of them has failed.
 const CLIENT: &str = r#"
-import http.client, os, socket, sys, threading, time
+import http.client, os, select, socket, sys, threading, time
 
 host, port = sys.argv[1], int(sys.argv[2])
 requests, failures, lock = {}, [], threading.Lock()
@@ -59,10 +59,15 @@ def resolve():
     deadline = time.monotonic() + 150
     while True:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dns:
-            # Queries are not repeated while the server is silent.
             dns.settimeout(150)
             dns.connect(('10.0.0.10', 53))
+            # A killed agent loses a query that it has read. Later queries are not repeated while the server is silent.
+            may_be_lost = not os.path.exists('killed')
             dns.send(QUERY)
+            while may_be_lost and time.monotonic() < deadline and not select.select([dns], [], [], 0.1)[0]:
+                if os.path.exists('killed'):
+                    dns.send(QUERY)
+                    break
             answer = dns.recv(512)
         code = answer[3] & 15
         if code == 0:
@@ -131,7 +136,7 @@ fn services_outlive_agent_and_forwarder() {
     check_disabled_node(cluster);
 }
 
-/// Restarts, kills and replaces the agent of each node. Clients with session affinity keep their pods.
+/// Kills, restarts and replaces the agent of each node. Clients with session affinity keep their pods.
 fn restart_agents(cluster: &TestCluster) {
     let request = format!("{CURL} {}:30081", cluster.node_address(1));
     let sessions = ["lan", "1"].map(|machine| (machine, cluster.run(machine, &request)));
@@ -145,9 +150,10 @@ fn restart_agents(cluster: &TestCluster) {
     assert_same_pods("at its second connection");
     for node in [1, 2] {
         let process = forwarder_process(cluster, node);
-        for action in ["--restart-agent", "--kill-agent"] {
+        for action in ["--kill-agent", "--restart-agent"] {
             cluster.run_node_actions(node, action);
             cluster.wait_until_node_caught_up(node);
+            cluster.run(node, "touch killed");
             assert_eq!(forwarder_process(cluster, node), process, "the forwarder stays after {action}");
         }
     }
