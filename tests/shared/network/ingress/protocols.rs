@@ -118,7 +118,8 @@ fn check_grpc(client: &IngressClient<'_>) {
 fn check_early_response(client: &IngressClient<'_>) {
     client.cluster.run(1, "truncate -s 30M large");
     let request = client.https_arguments("one.test", "/refuse");
-    for version in ["--http1.1", "--http2"] {
+    // curl 7.88 ends its upload when it sees the status. In HTTP/2, a body that is shorter than announced is a protocol error.
+    for version in ["--http1.1", "--http2 -H Content-Length:"] {
         let upload = format!("{version} -H Expect: -X POST -T {}/large {request}", client.directory);
         assert_eq!(client.fetch_status(&upload), "401", "{version}");
     }
