@@ -91,7 +91,7 @@ def run_commits(program: Path, address: str, clients: int, commits: int) -> Resu
 def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Commits of 500 bytes per second, each on disk before the response, next to etcd 3.5 of Debian 13 on the same file system.
     The same client sends the same gRPC requests without TLS to etcd and to a minimal server in front of Bramble's store, in turn.
-    The ratio is that of two runs which follow each other. The benchmark fails if Bramble's rate is less than twice etcd's rate,
+    Each ratio compares the rates of two consecutive runs. The benchmark fails if Bramble's rate is less than twice etcd's rate,
     or if Bramble's p99 exceeds etcd's p99."""
     program = measured_program("store-bench", args.bin)
     columns = ["clients", "Bramble, 1/s", "etcd, 1/s", "ratio: min, median, max", "Bramble, p99", "etcd, p99"]
