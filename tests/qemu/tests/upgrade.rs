@@ -90,6 +90,12 @@ const DEPLOYMENT_ON_NODE2: &str = r#"{"apiVersion": "apps/v1", "kind": "Deployme
 "volumeMounts": [{"name": "kept", "mountPath": "/kept"}]}],
 "volumes": [{"name": "kept", "hostPath": {"path": "/data/notes", "type": "DirectoryOrCreate"}}]}}}}"#;
 
+fn wait_for_deployment(guest: &mut Guest) -> Result<()> {
+    let command = "kubectl get deployment notes -o jsonpath='<{.status.availableReplicas}>'";
+    let result = guest.wait_for_output(command, "<1>", 5 * MINUTE).map(drop);
+    with_output_on_error(result, guest, "kubectl get nodes,pods,events -o wide")
+}
+
 /// Writes to the API every two seconds, and records when each write was acknowledged, in seconds since boot.
 /// All writes use one `kubectl proxy`: an emulated kubectl needs ten seconds to start, and a new one for each
 /// write would take the processor from the agent.
@@ -139,8 +145,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     master.run_successfully(&format!("cat > /root/notes.json <<'E'\n{DEPLOYMENT_ON_NODE2}\nE"), MINUTE)?;
     master.run_successfully("kubectl apply -f /root/notes.json", MINUTE)?;
     master.run_successfully("kubectl create configmap before --from-literal=a=b", MINUTE)?;
-    let get_available_replicas = "kubectl get deployment notes -o jsonpath='<{.status.availableReplicas}>'";
-    master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;
+    wait_for_deployment(&mut master)?;
 
     let command = format!("kube-config upgrade {} --cluster", server.url(HOST_ADDRESS));
     server.truncate_responses(20 << 20);
@@ -151,7 +156,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     assert!(output.text.contains("not touched") && !has_drained_others, "{}", output.text);
     let output = master.run_command("kubectl get nodes --no-headers | grep SchedulingDisabled", MINUTE)?;
     assert_ne!(output.code, 0, "a node stays cordoned: {}", output.text);
-    master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;
+    wait_for_deployment(&mut master)?;
     server.truncate_responses(u64::MAX);
 
     master.write_file("/root/record-writes", RECORD_API_WRITES)?;
@@ -185,7 +190,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     master.wait_for_count(COUNT_READY_NODES, 3, 5 * MINUTE)?;
     let output = master.run_command("kubectl get nodes --no-headers | grep SchedulingDisabled", MINUTE)?;
     assert_ne!(output.code, 0, "a node stays cordoned: {}", output.text);
-    master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;
+    wait_for_deployment(&mut master)?;
     master.run_successfully("kubectl get configmap before", MINUTE)?;
     // The pod started once at first and once after each drain, and its file has every line.
     let notes = workers[0].run_successfully("grep -c started /data/notes/notes", MINUTE)?;
