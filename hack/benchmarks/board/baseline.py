@@ -77,7 +77,11 @@ def has_fallen_behind(results: Comparison, row: str) -> bool:
 def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     """This version and the previous release take turns in the first steps of the [API benchmark](#api), and in the
     [power cut of three modelled boards](#on-the-model-of-a-pi-3). The benchmark fails if a median ratio is more than
-    10 % worse."""
+    10 % worse. This version is behind in two respects:
+
+    * **Reads.** In a profile of gets and lists, the limits that protect a node from noisy clients take 6 % of the time.
+    * **Idle memory.** The agent has more code, and RSS counts its mapped pages, which Linux can reclaim.
+      Linking with `--icf=all` makes the program 0.9 MiB smaller, but does not lower the RSS of a node."""
     previous = lab.run_command("hack/old-agent", "--release").strip()
     agents, client = {BRAMBLE: args.bin, PREVIOUS: previous}, load_generator("api-bench", args.client)
     results = Comparison(peer=PREVIOUS)
