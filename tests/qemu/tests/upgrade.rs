@@ -91,8 +91,8 @@ const DEPLOYMENT_ON_NODE2: &str = r#"{"apiVersion": "apps/v1", "kind": "Deployme
 "volumes": [{"name": "kept", "hostPath": {"path": "/data/notes", "type": "DirectoryOrCreate"}}]}}}}"#;
 
 fn wait_for_deployment(guest: &mut Guest) -> Result<()> {
-    let command = "kubectl get deployment notes -o jsonpath='<{.status.availableReplicas}>'";
-    let result = guest.wait_for_output(command, "<1>", 5 * MINUTE).map(drop);
+    let command = "kubectl get deployment notes -o jsonpath='{.status.availableReplicas}'";
+    let result = guest.wait_for_count(command, 1, 5 * MINUTE);
     with_output_on_error(result, guest, "kubectl get nodes,pods,events -o wide")
 }
 
