@@ -1,8 +1,6 @@
 //! The LimitRanger admission plugin: applies the defaults and bounds of LimitRanges.
 
-use std::collections::BTreeMap;
-
-use resources::values::quantity::ResourceQuantity;
+use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
 use serde_json::{Map, Value};
 
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
@@ -26,13 +24,18 @@ impl AdmissionPlugin for LimitRanger {
         Ok(())
     }
 
-    /// Checks new pods and claims, and the changes to the containers of a pod.
+    /// Checks new pods and claims, and changes of their resources.
     fn validate(&self, storage: &ObjectStorage, request: &mut ValidationRequest<'_>) -> Result<()> {
         let attributes = &request.attributes;
         let is_pod = attributes.kind.plural == "pods";
+        let is_claim = attributes.kind.plural == "persistentvolumeclaims";
         let is_checked = match (attributes.operation, attributes.subresource()) {
-            (AdmissionOperation::Create, "") => is_pod || attributes.kind.plural == "persistentvolumeclaims",
-            (AdmissionOperation::Update, "ephemeralcontainers" | "resize") => is_pod,
+            (AdmissionOperation::Create, "") => is_pod || is_claim,
+            (AdmissionOperation::Update, "resize") => is_pod,
+            // A claim that is older than the LimitRange can still be bound, labelled and deleted.
+            (AdmissionOperation::Update, "") => {
+                is_claim && attributes.object.map(claim_requests) != attributes.old_object.map(claim_requests)
+            }
             _ => false,
         };
         let Some(object) = attributes.object.filter(|_| is_checked && attributes.kind.group.is_empty())
@@ -50,10 +53,8 @@ impl AdmissionPlugin for LimitRanger {
     }
 }
 
-/// Requests or limits by resource name, such as `cpu`.
-type ResourceQuantities = BTreeMap<String, ResourceQuantity>;
-
 const CONTAINER_FIELDS: [&str; 2] = ["containers", "initContainers"];
+const CLAIM_KIND: &str = "PersistentVolumeClaim";
 
 /// Sets requests and limits that containers leave out to the defaults of a LimitRange, and lists them in a
 /// pod annotation.
@@ -111,10 +112,8 @@ fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<St
         match str_at(item, "/type") {
             "Container" if is_pod => {
                 for container in pod_containers(object) {
-                    let (requests, limits) = (
-                        container_resources(container, "requests"),
-                        container_resources(container, "limits"),
-                    );
+                    let requests = parse_resource_list(container, "/resources/requests");
+                    let limits = parse_resource_list(container, "/resources/limits");
                     check_bounds(item, "Container", &requests, &limits, &mut violations);
                 }
             }
@@ -122,10 +121,14 @@ fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<St
                 let (requests, limits) = (pod_resources(object, "requests"), pod_resources(object, "limits"));
                 check_bounds(item, "Pod", &requests, &limits, &mut violations);
             }
-            kind @ "PersistentVolumeClaim" if !is_pod => {
-                let requests = parse_quantities(object.pointer("/spec/resources/requests"));
-                // Claims have no limits, so their requests are checked against both bounds.
-                check_bounds(item, kind, &requests, &requests, &mut violations);
+            CLAIM_KIND if !is_pod => {
+                check_bounds(
+                    item,
+                    CLAIM_KIND,
+                    &claim_requests(object),
+                    &ResourceList::new(),
+                    &mut violations,
+                );
             }
             _ => {}
         }
@@ -133,79 +136,53 @@ fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<St
     violations
 }
 
-fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    CONTAINER_FIELDS.iter().flat_map(|kind| array_at(pod, &format!("/spec/{kind}")))
+fn claim_requests(claim: &Value) -> ResourceList {
+    parse_resource_list(claim, "/spec/resources/requests")
 }
 
-fn container_resources(container: &Value, kind: &str) -> ResourceQuantities {
-    parse_quantities(container.pointer(&format!("/resources/{kind}")))
-}
-
-fn parse_quantities(value: Option<&Value>) -> ResourceQuantities {
-    let fields = value.and_then(Value::as_object).into_iter().flatten();
-    fields.filter_map(|(name, value)| Some((name.clone(), ResourceQuantity::from_json(value)?))).collect()
-}
-
-/// Returns the resources of a whole pod. Its containers run together, so they are added up; init containers
-/// run one after another, so only the largest counts.
-fn pod_resources(pod: &Value, kind: &str) -> ResourceQuantities {
-    let mut sum = ResourceQuantities::new();
-    for container in array_at(pod, "/spec/containers") {
-        for (name, amount) in container_resources(container, kind) {
-            let subtotal = sum.get(&name).copied().unwrap_or(ResourceQuantity::from_value(0));
-            sum.insert(name, subtotal + amount);
-        }
-    }
-    for container in array_at(pod, "/spec/initContainers") {
-        for (name, amount) in container_resources(container, kind) {
-            let maximum = sum.entry(name).or_insert(amount);
-            *maximum = (*maximum).max(amount);
-        }
-    }
-    sum
-}
-
+/// Adds at most one violation for each bound. The two spaces in some messages are upstream's.
 fn check_bounds(
     item: &Value,
     kind: &str,
-    requests: &ResourceQuantities,
-    limits: &ResourceQuantities,
+    requests: &ResourceList,
+    limits: &ResourceList,
     violations: &mut Vec<String>,
 ) {
-    for (name, minimum) in parse_quantities(item.get("min")) {
+    for (name, minimum) in parse_resource_list(item, "/min") {
         let bound = format!("minimum {name} usage per {kind} is {minimum}");
-        match requests.get(&name) {
-            None => violations.push(format!("{bound}. No request is specified")),
-            Some(request) if *request < minimum => {
-                violations.push(format!("{bound}, but request is {request}"))
-            }
-            _ => {}
-        }
-        if let Some(limit) =
-            limits.get(&name).filter(|limit| kind != "PersistentVolumeClaim" && **limit < minimum)
-        {
-            violations.push(format!("{bound}, but limit is {limit}"));
-        }
+        violations.push(match (requests.get(&name), limits.get(&name)) {
+            (None, _) => format!("{bound}.  No request is specified"),
+            (Some(request), _) if *request < minimum => format!("{bound}, but request is {request}"),
+            (_, Some(limit)) if *limit < minimum => format!("{bound}, but limit is {limit}"),
+            _ => continue,
+        });
     }
-    for (name, maximum) in parse_quantities(item.get("max")) {
+    // Claims have only requests.
+    let has_limits = kind != CLAIM_KIND;
+    for (name, maximum) in parse_resource_list(item, "/max") {
         let bound = format!("maximum {name} usage per {kind} is {maximum}");
-        match limits.get(&name) {
-            None => violations.push(format!("{bound}. No limit is specified")),
-            Some(limit) if *limit > maximum => {
-                let noun = if kind == "PersistentVolumeClaim" { "request" } else { "limit" };
-                violations.push(format!("{bound}, but {noun} is {limit}"));
-            }
-            _ => {}
-        }
+        violations.push(match (requests.get(&name), limits.get(&name)) {
+            (_, None) if has_limits => format!("{bound}.  No limit is specified"),
+            (None, None) => format!("{bound}.  No request is specified"),
+            (_, Some(limit)) if *limit > maximum => format!("{bound}, but limit is {limit}"),
+            (Some(request), _) if *request > maximum => format!("{bound}, but request is {request}"),
+            _ => continue,
+        });
     }
-    for (name, ratio) in parse_quantities(item.get("maxLimitRequestRatio")) {
-        let (Some(request), Some(limit)) = (requests.get(&name), limits.get(&name)) else { continue };
-        let (request, limit) = (request.milli_value() as f64, limit.milli_value() as f64);
-        if request > 0.0 && limit / request > ratio.milli_value() as f64 / 1000.0 {
-            violations.push(format!(
-                "{name} max limit to request ratio per {kind} is {ratio}, but provided ratio is {:.6}",
-                limit / request
-            ));
+    if !has_limits {
+        return;
+    }
+    for (name, ratio) in parse_resource_list(item, "/maxLimitRequestRatio") {
+        let bound = format!("{name} max limit to request ratio per {kind} is {ratio}");
+        let milli_value = |list: &ResourceList| list.get(&name).map_or(0, |amount| amount.milli_value());
+        let (request, limit) = (milli_value(requests), milli_value(limits));
+        let provided_ratio = limit as f64 / request as f64;
+        if request == 0 {
+            violations.push(format!("{bound}, but no request is specified or request is 0"));
+        } else if limit == 0 {
+            violations.push(format!("{bound}, but no limit is specified or limit is 0"));
+        } else if provided_ratio > ratio.milli_value() as f64 / 1000.0 {
+            violations.push(format!("{bound}, but provided ratio is {provided_ratio:.6}"));
         }
     }
 }
@@ -272,8 +249,9 @@ mod tests {
         assert_eq!(
             container_violations(json!({})),
             [
-                "minimum cpu usage per Container is 100m. No request is specified",
-                "maximum cpu usage per Container is 1. No limit is specified",
+                "minimum cpu usage per Container is 100m.  No request is specified",
+                "maximum cpu usage per Container is 1.  No limit is specified",
+                "cpu max limit to request ratio per Container is 2, but no request is specified or request is 0",
             ]
         );
         let pod_limit_range = limit_range(json!({"type": "Pod", "max": {"memory": "1Gi"}}));
@@ -301,5 +279,43 @@ mod tests {
             limit_range_violations(&claim_limit_range, &claim, false),
             ["maximum storage usage per PersistentVolumeClaim is 5Gi, but request is 10Gi"]
         );
+    }
+
+    #[test]
+    fn each_bound_is_reported_once() {
+        let range = limit_range(json!({"type": "Container", "min": {"cpu": "50m"}}));
+        let pod = pod_with_resources(&[json!({"requests": {"cpu": "10m"}, "limits": {"cpu": "10m"}})]);
+        assert_eq!(
+            limit_range_violations(&range, &pod, true),
+            ["minimum cpu usage per Container is 50m, but request is 10m"]
+        );
+    }
+
+    #[test]
+    fn maximum_ratio_requires_a_limit() {
+        let range = limit_range(json!({"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}}));
+        assert_eq!(
+            limit_range_violations(&range, &pod_with_resources(&[json!({"requests": {"cpu": "1"}})]), true),
+            ["cpu max limit to request ratio per Container is 2, but no limit is specified or limit is 0"]
+        );
+    }
+
+    #[test]
+    fn maximum_of_a_pod_covers_sidecars_requests_and_pod_level_resources() {
+        let range = limit_range(json!({"type": "Pod", "max": {"cpu": "1"}}));
+        let limit = json!({"limits": {"cpu": "1"}});
+        for (field, value, exceeding_side) in [
+            ("initContainers", json!([{"resources": limit}]), None),
+            ("overhead", json!({"cpu": "1"}), None),
+            ("initContainers", json!([{"restartPolicy": "Always", "resources": limit}]), Some("limit")),
+            ("initContainers", json!([{"resources": {"requests": {"cpu": "2"}}}]), Some("request")),
+            ("resources", json!({"limits": {"cpu": "2"}}), Some("limit")),
+        ] {
+            let mut pod = pod_with_resources(std::slice::from_ref(&limit));
+            pod["spec"][field] = value;
+            let message =
+                exceeding_side.map(|side| format!("maximum cpu usage per Pod is 1, but {side} is 2"));
+            assert_eq!(limit_range_violations(&range, &pod, true), message.as_slice(), "{pod}");
+        }
     }
 }

@@ -333,3 +333,41 @@ async fn admission_comes_before_the_refusal_of_a_resource_version() {
     server.patch("/api/v1/namespaces/default", "merge", labels).await.expect_code(200);
     server.post(PODS_PATH, pod).await.expect_failure(403);
 }
+
+#[tokio::test]
+async fn limit_range_applies_to_the_expansion_of_a_claim_but_not_to_other_changes() {
+    let server = TestApiServer::new().await;
+    let class =
+        json!({"metadata": {"name": "nas"}, "provisioner": "example.com/nas", "allowVolumeExpansion": true});
+    server.create_object("/apis/storage.k8s.io/v1/storageclasses", class).await;
+    let claims_path = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"storageClassName": "nas",
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    server.create_object(claims_path, claim).await;
+    let path = format!("{claims_path}/data");
+    server
+        .patch(&format!("{path}/status"), "merge", json!({"status": {"phase": "Bound"}}))
+        .await
+        .expect_code(200);
+    let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [{"type": "PersistentVolumeClaim",
+        "min": {"storage": "2Gi"}, "max": {"storage": "5Gi"}}]}});
+    server.create_object("/api/v1/namespaces/default/limitranges", range).await;
+
+    server.patch(&path, "merge", json!({"metadata": {"labels": {"app": "web"}}})).await.expect_code(200);
+    let size_patch = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
+    server.patch(&path, "merge", size_patch("5Gi")).await.expect_code(200);
+    let (_, message) = server.patch(&path, "merge", size_patch("6Gi")).await.expect_failure(403);
+    assert!(message.ends_with("per PersistentVolumeClaim is 5Gi, but request is 6Gi"), "{message}");
+}
+
+#[tokio::test]
+async fn pod_outside_a_later_limit_range_can_be_debugged() {
+    let server = TestApiServer::new().await;
+    server.create_object(PODS_PATH, pod_manifest("a")).await;
+    let range =
+        json!({"metadata": {"name": "r"}, "spec": {"limits": [{"type": "Pod", "max": {"cpu": "1"}}]}});
+    server.create_object("/api/v1/namespaces/default/limitranges", range).await;
+    server.post(PODS_PATH, pod_manifest("b")).await.expect_failure(403);
+    let patch = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "busybox"}]}});
+    server.patch(&format!("{PODS_PATH}/a/ephemeralcontainers"), "merge", patch).await.expect_code(200);
+}

@@ -88,7 +88,8 @@ fn has_compute_resources(spec: &Value) -> bool {
     amounts.any(|(name, amount)| ["cpu", "memory"].contains(&name.as_str()) && !amount.is_zero())
 }
 
-fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
+/// Returns the containers and the init containers.
+pub fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     array_at(pod, "/spec/containers").iter().chain(array_at(pod, "/spec/initContainers"))
 }
 
@@ -159,7 +160,8 @@ fn add_quantity(total: &mut ResourceList, name: &str, amount: ResourceQuantity) 
     total.insert(name.to_owned(), sum);
 }
 
-fn parse_resource_list(object: &Value, pointer: &str) -> ResourceList {
+/// Returns the quantities at a JSON pointer, without invalid ones.
+pub fn parse_resource_list(object: &Value, pointer: &str) -> ResourceList {
     let parse = |value: &Value| match value {
         Value::String(text) => ResourceQuantity::parse(text).ok(),
         other => ResourceQuantity::parse(&other.to_string()).ok(),
@@ -179,7 +181,9 @@ fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
     }
     add_quantity(used, "pods", quantity_of_one());
     for requests_or_limits in ["requests", "limits"] {
-        for (name, amount) in pod_resources(pod, requests_or_limits) {
+        let mut total = pod_resources(pod, requests_or_limits);
+        add_resources(&mut total, &parse_resource_list(pod, "/spec/overhead"));
+        for (name, amount) in total {
             add_quantity(used, &format!("{requests_or_limits}.{name}"), amount);
             // In a quota, the names `cpu`, `memory`, `ephemeral-storage` and `hugepages-*` mean requests.
             if requests_or_limits == "requests"
@@ -192,12 +196,11 @@ fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
     }
 }
 
-/// Returns the requests or limits of a pod. Those that are set for the pod as a whole override those of its
-/// containers. `side` is `requests` or `limits`.
-fn pod_resources(pod: &Value, side: &str) -> ResourceList {
+/// Returns the requests or limits of a pod, without its overhead. Those that are set for the pod as a whole
+/// override those of its containers. `side` is `requests` or `limits`.
+pub fn pod_resources(pod: &Value, side: &str) -> ResourceList {
     let mut total = total_container_resources(&pod["spec"], side);
     total.extend(parse_resource_list(pod, &format!("/spec/resources/{side}")));
-    add_resources(&mut total, &parse_resource_list(pod, "/spec/overhead"));
     total
 }
 
