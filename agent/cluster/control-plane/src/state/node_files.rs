@@ -146,7 +146,8 @@ pub struct NodeFiles {
     protected_files: Arc<[ProtectedFile; NodeFile::ALL.len()]>,
     write_lock: Arc<Mutex<()>>,
     is_standalone: bool,
-    kubeconfig_copy: Option<PathBuf>,
+    /// The lock keeps a periodic repair and a renewal from writing the copy at the same time.
+    kubeconfig_copy: Option<Arc<Mutex<PathBuf>>>,
 }
 
 impl NodeFiles {
@@ -168,7 +169,7 @@ impl NodeFiles {
 
     /// Also keeps a copy of the administrator's kubeconfig at this path.
     pub fn with_kubeconfig_copy(self, path: &Path) -> Self {
-        Self { kubeconfig_copy: Some(path.to_owned()), ..self }
+        Self { kubeconfig_copy: Some(Arc::new(Mutex::new(path.to_owned()))), ..self }
     }
 
     /// The directory of the replicated store.
@@ -438,7 +439,8 @@ impl NodeFiles {
 
     fn update_kubeconfig_copy(&self) -> Result<()> {
         let Some(path) = &self.kubeconfig_copy else { return Ok(()) };
-        super::kubeconfig_copy::update_kubeconfig_copy(path, self.load_kubeconfig().as_deref())
+        let path = path.lock();
+        super::kubeconfig_copy::update_kubeconfig_copy(&path, self.load_kubeconfig().as_deref())
             .with_context(|| path.display().to_string())
     }
 
@@ -496,6 +498,26 @@ mod tests {
         files.delete_pending_stores().unwrap();
         assert!(!pending_directory.exists());
         assert!(files.raft_directory().exists() && files.damaged_raft_directory().exists());
+    }
+
+    #[test]
+    fn concurrent_updates_of_the_kubeconfig_copy_succeed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("copy");
+        let files = NodeFiles::new(dir.path()).with_kubeconfig_copy(&path);
+        let barrier = std::sync::Barrier::new(2);
+        let update = || {
+            barrier.wait();
+            files.clone().update_kubeconfig_copy().unwrap();
+        };
+        for _ in 0..200 {
+            std::fs::write(&path, pki::KUBECONFIG_COPY_HEADER).unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(update);
+                update();
+            });
+            assert!(!path.exists());
+        }
     }
 }
 
