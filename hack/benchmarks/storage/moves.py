@@ -74,7 +74,8 @@ def measure_move(program: str | None, files: int) -> list[tuple[str, list[float]
 
 
 def measure_moves(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Two nodes. The files have 100 bytes, and each directory has 1000 of them. A pod changes ten files every second. It counts
-    as stopped from the step `Stop` until it runs on the new node. The memory is the growth of an agent's anonymous memory."""
+    """A volume moves between two nodes. Each directory has 1,000 files of 100 bytes, and a pod changes ten files every second.
+    The pod counts as stopped from the step `Stop` until it runs on the new node.
+    The memory is the growth of an agent's anonymous memory."""
     counts = sorted({SMALL_VOLUME_FILES, max(args.files, SMALL_VOLUME_FILES)})
     return report.format_limited_table([row for files in counts for row in measure_move(args.bin, files)])

@@ -1,5 +1,7 @@
 //! The LimitRanger admission plugin: applies the defaults and bounds of LimitRanges.
 
+use std::collections::HashSet;
+
 use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
 use serde_json::{Map, Value};
 
@@ -133,6 +135,9 @@ fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<St
             _ => {}
         }
     }
+    // Several containers can violate a bound in the same way.
+    let mut seen_violations = HashSet::new();
+    violations.retain(|violation| seen_violations.insert(violation.clone()));
     violations
 }
 
@@ -284,7 +289,8 @@ mod tests {
     #[test]
     fn each_bound_is_reported_once() {
         let range = limit_range(json!({"type": "Container", "min": {"cpu": "50m"}}));
-        let pod = pod_with_resources(&[json!({"requests": {"cpu": "10m"}, "limits": {"cpu": "10m"}})]);
+        let resources = json!({"requests": {"cpu": "10m"}, "limits": {"cpu": "10m"}});
+        let pod = pod_with_resources(&[resources.clone(), resources]);
         assert_eq!(
             limit_range_violations(&range, &pod, true),
             ["minimum cpu usage per Container is 50m, but request is 10m"]

@@ -196,8 +196,8 @@ fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
     }
 }
 
-/// Returns the requests or limits of a pod, without its overhead. Those that are set for the pod as a whole
-/// override those of its containers. `side` is `requests` or `limits`.
+/// Returns the requests or limits of a pod, without its overhead. Pod-level resources override the sum of the
+/// containers' resources. `side` is `requests` or `limits`.
 pub fn pod_resources(pod: &Value, side: &str) -> ResourceList {
     let mut total = total_container_resources(&pod["spec"], side);
     total.extend(parse_resource_list(pod, &format!("/spec/resources/{side}")));

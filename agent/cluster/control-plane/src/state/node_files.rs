@@ -146,7 +146,7 @@ pub struct NodeFiles {
     protected_files: Arc<[ProtectedFile; NodeFile::ALL.len()]>,
     write_lock: Arc<Mutex<()>>,
     is_standalone: bool,
-    /// The lock keeps a periodic repair and a renewal from writing the copy at the same time.
+    /// Without the lock, a periodic repair and a renewal could use the same temporary file, and one would fail.
     kubeconfig_copy: Option<Arc<Mutex<PathBuf>>>,
 }
 
