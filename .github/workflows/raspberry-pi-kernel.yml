@@ -1,5 +1,5 @@
 # Builds the images with the layer raspberry-pi-kernel from today's packages, and boots the Pi 4's image in QEMU.
-# See docs/how-to/image.md.
+# See docs/how-to/cards/image.md.
 name: Raspberry Pi's kernel
 
 on:

@@ -1,4 +1,4 @@
-# Publishes the release of a tag such as v0.2.0. See docs/how-to/release.md.
+# Publishes the release of a tag such as v0.2.0. See docs/how-to/cards/release.md.
 name: Release
 
 on:

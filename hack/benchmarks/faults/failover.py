@@ -328,10 +328,10 @@ def measure_failover(args: argparse.Namespace) -> tuple[str, list[str]]:
     """From the moment at which the leader of three nodes fails to the first acknowledged write that began afterwards, through
     another node. The faults take turns. No acknowledged write was lost. With fewer than 100 values, p99 is the largest.
 
-    Then the node with the [cluster address](../how-to/cluster-address.md) loses its power. In the same power cuts, it also has
-    two addresses of Debian's keepalived. A client requests a page of an Ingress at each address every 20 ms, over new
-    connections. By default, keepalived advertises an address every second. Bramble does so every 200 ms, and waits longer than
-    keepalived with this interval, so that a holder that was only cut off has released the address."""
+    Then the node with the [cluster address](../how-to/network/cluster-address.md) loses its power. In the same power cuts,
+    it also has two addresses of Debian's keepalived. A client requests a page of an Ingress at each address every 20 ms,
+    over new connections. By default, keepalived advertises an address every second. Bramble does so every 200 ms, and waits
+    longer than keepalived with this interval, so that a holder that was only cut off has released the address."""
     keepalived = Keepalived()
     with lab.temporary_cluster(args.bin, prepare=mount_disks):
         results = measure_leader_faults(args.rounds, args.load)
