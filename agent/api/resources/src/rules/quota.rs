@@ -162,14 +162,10 @@ fn add_quantity(total: &mut ResourceList, name: &str, amount: ResourceQuantity) 
 
 /// Returns the quantities at a JSON pointer, without invalid ones.
 pub fn parse_resource_list(object: &Value, pointer: &str) -> ResourceList {
-    let parse = |value: &Value| match value {
-        Value::String(text) => ResourceQuantity::parse(text).ok(),
-        other => ResourceQuantity::parse(&other.to_string()).ok(),
-    };
     object_at(object, pointer)
         .into_iter()
         .flatten()
-        .filter_map(|(name, value)| Some((name.clone(), parse(value)?)))
+        .filter_map(|(name, value)| Some((name.clone(), ResourceQuantity::from_json(value)?)))
         .collect()
 }
 
