@@ -48,6 +48,7 @@ fn ingresses_and_ports_are_shared_with_other_controllers() {
     check_ports(client);
 }
 
+/// Needs the Ingress `sso`, whose class keeps it with the nodes.
 fn check_ports(client: &IngressClient<'_>) {
     let cluster = client.cluster;
     client.apply(&host_ingress_manifest("plain", &[]));
@@ -55,8 +56,9 @@ fn check_ports(client: &IngressClient<'_>) {
     // The new owner of a port repeats `bind` until the old owner has closed the port. No revision shows that.
     let request = client.curl_command("http://plain.test/");
     let wait_for_page = |page: &str| cluster.wait_for_stdout("lan", &request, page);
+    // `plain` gets no event if the leader gives it to Traefik before the node has noticed the loss of the port.
     let wait_for_owner = |owner: &str| {
-        cluster.wait_for_event_message("plain", "PortUnavailable", |message| {
+        cluster.wait_for_event_message("sso", "PortUnavailable", |message| {
             message.ends_with(&format!("used by {owner}"))
         });
     };
