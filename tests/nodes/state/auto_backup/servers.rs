@@ -1,4 +1,4 @@
-//! OpenSSH and the S3 server of SeaweedFS as targets.
+//! OpenSSH, restic's REST server and the S3 server of SeaweedFS as targets.
 
 use serde_json::json;
 use tests::TestCluster;
@@ -43,6 +43,24 @@ fn cluster_of_one_node_returns_from_an_sftp_server() {
     cluster.wait_for_success(1, "kube-config auto-backup run 2>&1 | grep 'Connection refused'");
     cluster.run(2, start_server);
     cluster.wait_for_success(1, "kube-config auto-backup run 2>&1 | grep 'IDENTIFICATION HAS CHANGED'");
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn cluster_of_one_node_returns_from_a_rest_server_with_a_password() {
+    let cluster = &start_site_on_only_node("backup-rest", 1);
+    let (nas, password) = (format!("{}:8000", lan_address(cluster)), "s3cret %41/@:#ä");
+    let hash = cluster.run("lan", &format!("printf %s '{password}' | openssl sha1 -binary | base64"));
+    std::fs::write(cluster.host_directory().join("users"), format!("me:{{SHA}}{hash}")).unwrap();
+    let command = format!("restic-rest-server --htpasswd-file users --path nas --listen {nas}");
+    let _server = LanServer::start(cluster, &command, &nas);
+    let enable = |password| {
+        format!("RESTIC_REST_PASSWORD='{password}' kube-config auto-backup enable rest:http://me@{nas}/")
+    };
+    let error = cluster.expect_failure(1, &enable("s3cret"));
+    assert!(error.contains("refuses access") && !error.contains("s3cret"), "{error}");
+    assert_key_alone_restores(cluster, &cluster.run(1, &enable(password)));
+    assert!(!cluster.run(1, "kube-config auto-backup").contains("s3cret"));
 }
 
 #[test]

@@ -56,7 +56,7 @@ enum AutoBackupSubcommand {
 
 #[derive(Debug, Args)]
 struct EnableArgs {
-    /// A partition or a mounted directory of this node, sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET or rest:https://HOST/.
+    /// A partition or a mounted directory of this node, sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET or rest:https://[USER@]HOST/.
     target: Option<String>,
     /// Continue the backups of this recovery key. - reads it from the standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "target")]

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use auto_backup::{
     DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, S3_VARIABLES, SSH_KEY_VARIABLE,
 };
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::open_backup;
@@ -44,8 +45,23 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
             &read_credential(env::var("AWS_SECRET_ACCESS_KEY").ok(), secret, "Secret access key")?,
         );
         env::var("AWS_DEFAULT_REGION").iter().for_each(|value| key.set(region, value));
+    } else if let Some((start, end)) = split_at_missing_password(target) {
+        let password = ask_unless_set(env::var("RESTIC_REST_PASSWORD").ok(), "Password for the REST server")?;
+        if !password.is_empty() {
+            key.set(
+                REPOSITORY_VARIABLE,
+                &format!("{start}:{}{end}", utf8_percent_encode(&password, NON_ALPHANUMERIC)),
+            );
+        }
     }
     Ok(key)
+}
+
+/// Splits the address of a REST server after its user, unless a password follows.
+fn split_at_missing_password(target: &str) -> Option<(&str, &str)> {
+    let (_, address) = target.strip_prefix("rest:")?.split_once("://")?;
+    let (user, _) = address.split('/').next()?.rsplit_once('@')?;
+    (!user.contains(':')).then(|| target.split_at(target.len() - address.len() + user.len()))
 }
 
 /// Returns the UUID of the file system, because the name of a disk can change at each boot.
@@ -73,12 +89,18 @@ async fn ensure_ssh_key() -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
-fn read_credential(value: Option<String>, variable: &str, prompt: &str) -> Result<String> {
+/// Returns an empty text if there is neither a value nor a terminal.
+fn ask_unless_set(value: Option<String>, prompt: &str) -> Result<String> {
     let mut value = value.unwrap_or_default();
     if value.is_empty() && io::stdin().is_terminal() {
         eprint!("{prompt} (not shown): ");
         value = read_line_without_echo().context("cannot read the answer")?;
     }
+    Ok(value.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+fn read_credential(value: Option<String>, variable: &str, prompt: &str) -> Result<String> {
+    let value = ask_unless_set(value, prompt)?;
     ensure!(
         !value.trim().is_empty(),
         "set the environment variable {variable}, or type this command in a terminal"
@@ -95,4 +117,22 @@ fn read_line_without_echo() -> io::Result<String> {
     let result = input.read_line(&mut line);
     tcsetattr(&input, OptionalActions::Now, &original)?;
     result.map(|_| line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_rest_user_without_a_password_needs_one() {
+        for (target, expected) in [
+            ("rest:https://me@nas:8000/a", Some(("rest:https://me", "@nas:8000/a"))),
+            ("rest:http://me@example.com@[fd00::1]", Some(("rest:http://me@example.com", "@[fd00::1]"))),
+            ("rest:https://me:secret@nas/", None),
+            ("rest:https://nas/me@home", None),
+            ("sftp://me@nas/a", None),
+        ] {
+            assert_eq!(split_at_missing_password(target), expected, "{target}");
+        }
+    }
 }
