@@ -18,5 +18,5 @@ pub use rules::recovery_key::{
     DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES,
     SSH_KEY_VARIABLE,
 };
-pub use rules::snapshots::{SnapshotSelector, format_local_time};
+pub use rules::snapshots::{SnapshotSelector, format_local_time, has_doubtful_time};
 pub use service::{BackupCluster, BackupService, SETTINGS_STORE_KEY};

@@ -73,6 +73,15 @@ fn fill_memory(cluster: &TestCluster, remaining_mib: u32) {
     cluster.run(2, &format!("fallocate -l $(({available} - {remaining_mib} * 1048576)) /tmp/filler"));
 }
 
+/// Adds one snapshot in the cluster's name for each word of `tag_lists`.
+fn add_snapshots(cluster: &TestCluster, disk: &UsbDisk, day: &str, tag_lists: &str) {
+    let script = format!(
+        "host=$(restic --no-cache snapshots --json | grep -o '\"hostname\":\"[^\"]*' | head -n1 | cut -c13-)\n\
+         for tags in {tag_lists}; do restic --no-cache backup --host $host --tag $tags --time '{day} 00:00:00' /etc/passwd; done"
+    );
+    cluster.run(1, &disk.in_root(&script));
+}
+
 fn expect_problem(cluster: &TestCluster, command: &str, text: &str) {
     let error = cluster.expect_failure(1, command);
     assert!(error.contains(text), "{error}");
@@ -133,9 +142,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
     assert!(!cluster.run(1, "kube-config auto-backup").contains("problem"));
 
     // Retention deletes an old backup of the cluster, and no snapshot of the user.
-    let add_snapshots = "host=$(restic --no-cache snapshots --json | grep -o '\"hostname\":\"[^\"]*' | head -n1 | cut -c13-)\n\
-        for tags in bramble,state own; do restic --no-cache backup --host $host --tag $tags --time '2020-01-01 00:00:00' /etc/passwd; done";
-    cluster.run(1, &disk.in_root(add_snapshots));
+    add_snapshots(cluster, &disk, "2020-01-01", "bramble,state own");
     cluster.run(
         1,
         &format!("kube-config auto-backup enable --keep-daily 1 --keep-weekly 0 --keep-monthly 0 && {CHECK}"),
@@ -148,6 +155,25 @@ fn failures_are_problems_until_a_backup_succeeds() {
     expect_problem(cluster, CHECK, "the repository is damaged");
     cluster.run(1, "kube-config auto-backup disable");
     cluster.wait_for_success(1, "! kube-config info | grep -i backup");
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn backup_from_the_future_makes_the_user_choose() {
+    let (cluster, disk, key) = &start_site("backup-future");
+    add_snapshots(cluster, disk, "2200-01-01", "bramble,state bramble,claim=default/site,volume=pvc-1");
+    let restore_first_choice = |command: &str| {
+        let error = cluster.expect_failure(1, command);
+        assert!(error.contains("is in the future"), "{error}");
+        let choice = error.lines().find(|line| line.starts_with("  --at")).expect(&error);
+        cluster.run(1, &format!("{command} {choice}"));
+        wait_for_page(cluster, "first\n");
+    };
+    cluster.run(2, &format!("cd {SITE_FILES} && echo second >index.html"));
+    restore_first_choice("kube-config volume restore site");
+    cluster.run_node_actions(2, "--kill");
+    start_new_card(cluster, "node2", key);
+    restore_first_choice("mkdir -p /var/ssd && kube-config auto-backup restore key.txt");
 }
 
 #[test]

@@ -17,7 +17,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(8 * 3600);
 /// Half a day less than a week, so that the check stays in the same night.
 const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
 /// A time that is further in the future was written with a wrong clock, and must not postpone backups.
-const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(24);
+pub(super) const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(24);
 
 /// The time since a backup was last due.
 #[derive(Clone, Copy)]

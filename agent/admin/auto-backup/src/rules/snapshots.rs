@@ -6,6 +6,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use super::record::MAX_CLOCK_ERROR;
 use crate::error::{AutoBackupError, Result};
 
 /// Each usable snapshot has this tag. Snapshots that the user makes in the same repository are never deleted.
@@ -81,6 +82,14 @@ pub(crate) fn parse_snapshots(output: &[u8]) -> Result<Vec<BackupSnapshot>> {
     Ok(snapshots.into_iter().map(convert).collect())
 }
 
+/// Whether `newest` may only seem to be the newest snapshot of its data, because it was made with a clock that was ahead.
+/// If all snapshots of the data are in the future, this node's clock is behind, as on a new card without a time server.
+pub fn has_doubtful_time(newest: &BackupSnapshot, snapshots: &[BackupSnapshot], now: Timestamp) -> bool {
+    let is_in_future =
+        |snapshot: &BackupSnapshot| snapshot.time - now.as_second() >= MAX_CLOCK_ERROR.as_secs();
+    is_in_future(newest) && snapshots.iter().any(|other| other.claim == newest.claim && !is_in_future(other))
+}
+
 /// The value of `--at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotSelector {
@@ -121,16 +130,28 @@ impl SnapshotSelector {
 mod tests {
     use super::*;
 
-    #[test]
-    fn day_minute_and_id_select_a_snapshot_of_the_wanted_data() {
-        let snapshot = |id: &str, time: &str, volume: &str| BackupSnapshot {
+    fn snapshot(id: &str, time: &str, volume: &str) -> BackupSnapshot {
+        BackupSnapshot {
             id: id.repeat(8),
             time: TimeZone::system().to_timestamp(time.parse().unwrap()).unwrap().as_second(),
             cluster_id: String::new(),
             claim: String::new(),
             volume: volume.to_owned(),
             bytes: None,
-        };
+        }
+    }
+
+    #[test]
+    fn future_time_is_doubtful_unless_the_clock_is_behind_all_snapshots() {
+        let snapshots = [snapshot("a", "2026-05-01T02:00", ""), snapshot("b", "2036-05-01T02:00", "")];
+        for (year, expected) in [(2025, false), (2026, true), (2036, false)] {
+            let now = format!("{year}-05-01T00:00Z").parse().unwrap();
+            assert_eq!(has_doubtful_time(&snapshots[1], &snapshots, now), expected, "{year}");
+        }
+    }
+
+    #[test]
+    fn day_minute_and_id_select_a_snapshot_of_the_wanted_data() {
         let snapshots = [
             snapshot("a", "2026-05-01T23:50", ""),
             snapshot("b", "2026-05-02T00:10:30", "pvc-1"),

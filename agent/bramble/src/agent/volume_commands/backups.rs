@@ -3,7 +3,8 @@
 
 use agent_socket::{AutoBackupRequest, AutoRestoreRequest, BackupSnapshot, ClaimName, ProgressReporter};
 use anyhow::{Context, Result, bail, ensure};
-use auto_backup::{BackupService, RecoveryKey, SnapshotSelector, format_local_time};
+use auto_backup::{BackupService, RecoveryKey, SnapshotSelector, format_local_time, has_doubtful_time};
+use jiff::Timestamp;
 use serde_json::Value;
 use volume_rules::VolumeSurvey;
 
@@ -36,6 +37,9 @@ impl NodeAgent {
         let snapshots = host.list_snapshots(&key, |line| progress.report(line)).await?;
         let state = selector.select(&snapshots, |snapshot| snapshot.volume.is_empty());
         let state = state.with_context(|| describe_choices("the cluster's state", &snapshots, ""))?;
+        if request.at.is_none() {
+            ensure_snapshot_is_newest(state, &snapshots)?;
+        }
         let is_continued = self.running_node().is_some_and(|node| node.state.cluster_id == state.cluster_id);
         if is_continued {
             progress.report("The cluster already runs, so only the volumes without data are restored");
@@ -76,6 +80,25 @@ impl NodeAgent {
         );
         Ok(Value::Null)
     }
+}
+
+/// The user has to choose a backup if the snapshot with the latest time may lack the latest data.
+fn ensure_snapshot_is_newest(snapshot: &BackupSnapshot, snapshots: &[BackupSnapshot]) -> Result<()> {
+    let (claim, now) = (&snapshot.claim, Timestamp::now());
+    ensure!(
+        !has_doubtful_time(snapshot, snapshots, now),
+        "the backup of {} is in the future, because this node's time is {}. One of the clocks was wrong, so the newest \
+         backup is not known. Choose a backup:{}",
+        format_local_time(snapshot.time),
+        format_local_time(now.as_second()),
+        list_choices(snapshots, claim)
+    );
+    ensure!(
+        !has_recent_predecessor(snapshot, snapshots),
+        "{claim} was deleted and created again, so its newest backup may lack the earlier data. Choose a backup:{}",
+        list_choices(snapshots, claim)
+    );
+    Ok(())
 }
 
 /// Whether a former claim of the same name was backed up within the week before `newest`.
@@ -169,11 +192,9 @@ impl VolumeCommand<'_> {
         let snapshots = backups.list_for_restore(&|line| self.progress.report(line)).await?;
         let snapshot = selector.select(&snapshots, |snapshot| snapshot.claim == name);
         let snapshot = snapshot.with_context(|| describe_choices(&name, &snapshots, &name))?;
-        ensure!(
-            at.is_some() || !has_recent_predecessor(snapshot, &snapshots),
-            "{claim} was deleted and created again, so its newest backup may lack the earlier data. Choose a backup:{}",
-            list_choices(&snapshots, &name)
-        );
+        if at.is_none() {
+            ensure_snapshot_is_newest(snapshot, &snapshots)?;
+        }
         self.bind_claim(claim, node.unwrap_or(own_name)).await?;
         let (owner, survey) = self.survey_for_recovery(claim).await?;
         let present_node = owner.volume.placement.node.as_str();
