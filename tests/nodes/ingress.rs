@@ -6,11 +6,11 @@ mod limits;
 mod other_controllers;
 mod other_dialects;
 
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::api::networking::v1::Ingress;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 use tests::web::ingress_backend::start_backend;
-use tests::web::ingress_client::{IngressClient, ingress_manifest};
+use tests::web::ingress_client::{IngressClient, ingress_manifest, wait_for_ingress_class};
 use tests::web::{CURL, WebWorkload};
 
 use crate::network::stop_file::StopFile;
@@ -104,9 +104,7 @@ pub fn wait_for_ingress_addresses(cluster: &TestCluster, name: &str, addresses: 
 #[test]
 fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     let cluster = &TestCluster::start("ingress", "--nodes 2");
-    cluster.api::<IngressClass>().wait_for_any("one belongs to Bramble", |class| {
-        class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some("bramble.io/ingress")
-    });
+    wait_for_ingress_class(cluster);
     apply_manifest(cluster, &(WebWorkload::daemon_set("web").manifest() + WEB_SERVICE));
     start_backend(cluster);
     cluster.wait_for_service("web", 2);
@@ -133,8 +131,12 @@ fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     check_requests_after_power_cut(cluster);
 
     cluster.run(1, "kubectl delete ingress --all");
-    cluster.wait_until_caught_up();
-    assert_eq!(cluster.try_run("lan", &curl(cluster, 1, "http://plain.test/")).code, CONNECTION_REFUSED);
+    wait_for_closed_port(cluster, &curl(cluster, 1, "http://plain.test/"));
+}
+
+/// The ingress process closes a port in the background, so no revision shows that the port is closed.
+fn wait_for_closed_port(cluster: &TestCluster, request: &str) {
+    cluster.wait_for_success("lan", &format!("{request}; test $? = {CONNECTION_REFUSED}"));
 }
 
 /// The ACME server reaches the host at `validating_node`. All nodes then serve the new certificate with its chain.

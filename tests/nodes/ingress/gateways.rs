@@ -5,7 +5,7 @@ use tests::TestCluster;
 use tests::pods::apply_manifest;
 use tests::web::CURL;
 
-use super::{CONNECTION_REFUSED, start_web_pod};
+use super::{start_web_pod, wait_for_closed_port};
 
 const GROUP: &str = "gateway.networking.k8s.io";
 
@@ -90,8 +90,7 @@ fn check_unsupported_gateway_fields(cluster: &TestCluster, request: &str) {
         patch(value);
         let message = wait_for_condition(cluster, "gateways", "Accepted", "False");
         assert!(message.starts_with(&format!("the field spec.{field} is not supported")), "{message}");
-        cluster.wait_until_caught_up();
-        assert_eq!(cluster.try_run("lan", request).code, CONNECTION_REFUSED, "with {field}");
+        wait_for_closed_port(cluster, request);
         patch("null");
         cluster.wait_until_caught_up();
         assert_eq!(cluster.run("lan", request), "web\n");

@@ -4,6 +4,7 @@
 use agent_socket::{CatchUpReport, CatchUpRequest, PartProgress};
 use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::web::ingress_client::wait_for_ingress_class;
 
 /// Prints curl's exit codes for the address of the API's Service, and for its name.
 const FIRST_REQUESTS_POD: &str = r#"
@@ -122,6 +123,7 @@ fn first_request_after_catching_up_sees_each_change() {
 
     let request_site =
         |host: &str| cluster.run("lan", &format!("curl -sS -H 'Host: {host}' {}", cluster.node_address(1)));
+    wait_for_ingress_class(&cluster);
     apply_manifest(&cluster, &INGRESS.replace("HOST", "first.test"));
     cluster.wait_until_caught_up();
     assert_eq!(request_site("first.test"), "hello\n");

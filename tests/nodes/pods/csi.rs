@@ -190,11 +190,15 @@ fn driver_mounts_expands_and_measures_volumes() {
             .ok_or_else(|| format!("the samples of used bytes are {samples:?}"))
     });
     csi.cluster.run(1, "kubectl delete pod second");
-    check_expansion(csi);
+    let expansions = vec!["Expand"; check_expansion(csi)].join(" ");
     check_block_volume(csi);
     check_inline_volumes(csi);
     csi.cluster.run(1, "kubectl delete pods first block inline refused clash");
-    csi.wait_for_calls("node2", "db", "Stage Publish Publish Unpublish Expand Expand Unpublish Unstage");
+    csi.wait_for_calls(
+        "node2",
+        "db",
+        &format!("Stage Publish Publish Unpublish {expansions} Unpublish Unstage"),
+    );
     csi.wait_for_calls("node2", "raw", "Stage Publish Unpublish Unstage");
     csi.check_nothing_is_left();
     csi.wait_for_log("db", "first\nsecond\n");
@@ -236,7 +240,8 @@ fn check_requests(csi: &CsiCluster) {
     assert!(may_read_secret("node2") && !may_read_secret("node1"));
 }
 
-fn check_expansion(csi: &CsiCluster) {
+/// Returns the number of calls to the driver.
+fn check_expansion(csi: &CsiCluster) -> usize {
     csi.set_fault("db.full", true);
     csi.cluster
         .run(1, r#"kubectl patch pvc db -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}'"#);
@@ -264,11 +269,17 @@ fn check_expansion(csi: &CsiCluster) {
             && status.conditions.is_none()
             && status.allocated_resource_statuses.is_none()
     });
-    let expand = csi.calls("node2", "db").pop().expect("a call");
-    assert_eq!(
-        (&expand["capacity_range"]["required_bytes"], &expand["secrets"]["password"]),
-        (&json!("3145728"), &json!("sesame"))
-    );
+    let mut calls = csi.calls("node2", "db");
+    calls.retain(|call| call["method"] == "NodeExpandVolume");
+    // The node repeats the second call if the annotation conflicts with its update of the claim's status.
+    assert!(matches!(calls.len(), 2 | 3), "{calls:?}");
+    for call in &calls[1..] {
+        assert_eq!(
+            (&call["capacity_range"]["required_bytes"], &call["secrets"]["password"]),
+            (&json!("3145728"), &json!("sesame"))
+        );
+    }
+    calls.len()
 }
 
 fn check_block_volume(csi: &CsiCluster) {

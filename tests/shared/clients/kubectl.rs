@@ -459,8 +459,9 @@ fn run_with_both_versions(name: &str, steps: &[&[KubectlStep]], cleanup_script: 
 }
 
 fn check_command(cluster: &TestCluster, client: &str, line: &str, expected_texts: &[&str]) {
-    // Other tests cordon the same nodes.
-    let _cordon_lock = line.contains("cordon").then(|| cluster.lock_cluster("cordon"));
+    // Other tests cordon nodes too, and tests that spread pods need two usable nodes.
+    let _cordon_lock =
+        (line.contains("cordon") || line.contains("taint")).then(|| cluster.lock_cluster("cordon"));
     // The old kubectl fails if another test deletes a CustomResourceDefinition while kubectl reads the API groups.
     let _definitions_lock = line.contains("api-resources").then(|| cluster.lock_cluster("definitions"));
     let output = cluster.try_run(1, &format!("export CLIENT={client}; {line}"));

@@ -86,4 +86,7 @@ fn mistakes_in_objects_are_faults_until_they_are_repaired() {
     assert!(!status.contains("The Service undeclared-port"), "{status}");
     cluster.run(1, REPAIRS);
     wait_for_explanations(&cluster, false);
+    // The cleanup script removes an API group, which other tests may be listing.
+    let _lock = cluster.lock_cluster("definitions");
+    drop(cluster);
 }

@@ -1,10 +1,18 @@
 //! Creates Ingresses for the Service `backend`, and sends requests to them with curl.
 
+use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Map, Value, json};
 
 use super::CURL;
 use crate::TestCluster;
 use crate::pods::apply_manifest;
+
+/// The leader of a new cluster creates the default class in the background.
+pub fn wait_for_ingress_class(cluster: &TestCluster) {
+    cluster.api::<IngressClass>().wait_for_any("one belongs to Bramble", |class| {
+        class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some("bramble.io/ingress")
+    });
+}
 
 /// Sends requests for all hosts to node 1, from a machine that is not a node.
 #[derive(Debug)]
@@ -17,6 +25,7 @@ pub struct IngressClient<'a> {
 
 impl<'a> IngressClient<'a> {
     pub fn new(cluster: &'a TestCluster) -> Self {
+        wait_for_ingress_class(cluster);
         let directory = cluster.working_dir_on_host(1).display().to_string();
         Self { cluster, node_address: cluster.node_address(1), directory }
     }
