@@ -90,6 +90,8 @@ fn check_unsupported_gateway_fields(cluster: &TestCluster, request: &str) {
         patch(value);
         let message = wait_for_condition(cluster, "gateways", "Accepted", "False");
         assert!(message.starts_with(&format!("the field spec.{field} is not supported")), "{message}");
+        cluster.wait_until_caught_up();
+        assert_ne!(cluster.try_run("lan", request).stdout, "web\n", "with {field}");
         wait_for_closed_port(cluster, request);
         patch("null");
         cluster.wait_until_caught_up();

@@ -48,7 +48,7 @@ fn ingresses_and_ports_are_shared_with_other_controllers() {
     check_ports(client);
 }
 
-/// Needs the Ingress `sso`, whose class keeps it with the nodes.
+/// Needs the Ingress `sso`, which does not pass to Traefik because it has the class `nginx`.
 fn check_ports(client: &IngressClient<'_>) {
     let cluster = client.cluster;
     client.apply(&host_ingress_manifest("plain", &[]));
