@@ -59,6 +59,8 @@ fn cluster_of_one_node_returns_from_a_rest_server_with_a_password() {
     };
     let error = cluster.expect_failure(1, &enable("s3cret"));
     assert!(error.contains("refuses access") && !error.contains("s3cret"), "{error}");
+    let error = cluster.expect_failure(1, &enable("s3cret").replace("me@", r"HOME\\me@"));
+    assert!(error.contains("invalid userinfo") && !error.contains("s3cret"), "{error}");
     assert_key_alone_restores(cluster, &cluster.run(1, &enable(password)));
     assert!(!cluster.run(1, "kube-config auto-backup").contains("s3cret"));
 }

@@ -120,9 +120,7 @@ impl ResticSession {
     }
 
     fn describe_failure(&self, code: Option<i32>, messages: &str) -> AutoBackupError {
-        classify_failure(code, messages)
-            .with_detail(summarize_messages(&self.config.key.hide_credentials(messages)))
-            .into()
+        classify_failure(code, messages).with_detail(summarize_messages(messages, &self.config.key)).into()
     }
 
     /// Also returns the standard error, and accepts that restic has skipped a snapshot.
@@ -288,11 +286,11 @@ fn classify_failure(code: Option<i32>, messages: &str) -> FailureCause {
 }
 
 /// The first line usually has the cause, and the line with `Fatal` its consequence.
-fn summarize_messages(messages: &str) -> String {
+fn summarize_messages(messages: &str, key: &RecoveryKey) -> String {
     let unwrap_json = |line: &str| {
         let value: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
         let message = value["message"].as_str().or(value["error"]["message"].as_str()).unwrap_or(line);
-        message.lines().next().unwrap_or_default().trim().to_owned()
+        key.hide_credentials(message).lines().next().unwrap_or_default().trim().to_owned()
     };
     let mut lines = messages
         .lines()

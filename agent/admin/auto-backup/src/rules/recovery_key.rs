@@ -34,7 +34,7 @@ pub enum RecoveryKeyError {
     MissingVariable(&'static str),
     #[error(
         "the target is none of these: a partition such as /dev/sda1, a directory such as /mnt/nas/backups, \
-         sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET, rest:https://HOST/"
+         sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET, rest:https://[USER@]HOST/"
     )]
     UnknownTarget,
 }
@@ -147,7 +147,12 @@ impl RecoveryKey {
     pub(crate) fn hide_credentials(&self, text: &str) -> String {
         let credentials = self.repository().split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
         match credentials.filter(|(credentials, _)| credentials.contains(':')) {
-            Some((credentials, _)) => text.replace(&format!("{credentials}@"), ""),
+            Some((credentials, _)) => {
+                let credentials = format!("{credentials}@");
+                // restic quotes an invalid URL as a string of Go.
+                let escaped = credentials.replace('\\', r"\\").replace('"', "\\\"");
+                text.replace(&credentials, "").replace(&escaped, "")
+            }
             None => text.to_owned(),
         }
     }
@@ -172,6 +177,13 @@ mod tests {
             assert!(RecoveryKey::parse(&text.replace(old, new)).unwrap() == key, "{new:?}");
         }
         assert_eq!(key.describe_target(), "rest:https://nas/");
+    }
+
+    #[test]
+    fn credentials_are_hidden_in_a_quoted_url() {
+        let mut key = RecoveryKey::default();
+        key.set(REPOSITORY_VARIABLE, r#"rest:http://HOME\me:a"b@nas/"#);
+        assert_eq!(key.hide_credentials(r#"parse "http://HOME\\me:a\"b@nas/""#), r#"parse "http://nas/""#);
     }
 
     #[test]

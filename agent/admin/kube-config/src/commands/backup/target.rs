@@ -28,7 +28,7 @@ pub(super) fn read_recovery_key(path: &Path) -> Result<String> {
     parse().with_context(|| format!("{} is not a usable recovery key", path.display()))
 }
 
-/// Returns a key without a password.
+/// Returns a key without the repository's password.
 pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
     let mut key = RecoveryKey::default();
     key.set(REPOSITORY_VARIABLE, target);
