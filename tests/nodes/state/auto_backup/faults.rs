@@ -164,7 +164,7 @@ fn backup_from_the_future_makes_the_user_choose() {
     add_snapshots(cluster, disk, "2200-01-01", "bramble,state bramble,claim=default/site,volume=pvc-1");
     let restore_first_choice = |command: &str| {
         let error = cluster.expect_failure(1, command);
-        assert!(error.contains("is in the future"), "{error}");
+        assert!(error.contains("is in the future") && !error.contains("deleted claim"), "{error}");
         let choice = error.lines().find(|line| line.starts_with("  --at")).expect(&error);
         cluster.run(1, &format!("{command} {choice}"));
         wait_for_page(cluster, "first\n");

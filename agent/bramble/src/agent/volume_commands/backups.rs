@@ -87,8 +87,9 @@ fn ensure_snapshot_is_newest(snapshot: &BackupSnapshot, snapshots: &[BackupSnaps
     let (claim, now) = (&snapshot.claim, Timestamp::now());
     ensure!(
         !has_doubtful_time(snapshot, snapshots, now),
-        "the backup of {} is in the future, because this node's time is {}. One of the clocks was wrong, so the newest \
-         backup is not known. Choose a backup:{}",
+        "the backup of {} is in the future, because this node's time is {}. If this node's time is wrong, correct it \
+         and repeat the command. Otherwise choose a backup, and to continue an interrupted restore choose the same \
+         backup as before:{}",
         format_local_time(snapshot.time),
         format_local_time(now.as_second()),
         list_choices(snapshots, claim)
@@ -113,9 +114,14 @@ fn has_recent_predecessor(newest: &BackupSnapshot, snapshots: &[BackupSnapshot])
 /// `claim` is empty for the cluster's state.
 fn list_choices(snapshots: &[BackupSnapshot], claim: &str) -> String {
     let choices = snapshots.iter().filter(|snapshot| snapshot.claim == claim);
-    let newest_volume = choices.clone().next_back().map(|newest| &newest.volume);
+    let newest =
+        choices.clone().next_back().filter(|newest| !has_doubtful_time(newest, snapshots, Timestamp::now()));
     let describe = |choice: &BackupSnapshot| {
-        let note = if Some(&choice.volume) == newest_volume { "" } else { ", of the deleted claim" };
+        let note = if newest.is_none_or(|newest| newest.volume == choice.volume) {
+            ""
+        } else {
+            ", of the deleted claim"
+        };
         format!("\n  --at {}    # {}{note}", choice.id, format_local_time(choice.time))
     };
     choices.map(describe).collect()
