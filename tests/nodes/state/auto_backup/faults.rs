@@ -25,7 +25,7 @@ impl UsbDisk {
     /// Returns a script for a node that runs `script` in the root of the disk, with the variables of the recovery key.
     fn in_root(&self, script: &str) -> String {
         format!(
-            "unshare -m sh -e <<'END'\nmount {} /tmp; cd /tmp; eval \"$(kube-config auto-backup key)\"\n{script}\nEND",
+            "unshare -m sh -e <<'END'\nmkdir -p /run/usb; mount {} /run/usb; cd /run/usb; eval \"$(kube-config auto-backup key)\"\n{script}\nEND",
             self.0
         )
     }
