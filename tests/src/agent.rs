@@ -121,9 +121,16 @@ impl TestCluster {
         self.wait_for_agent(node, "is a learner", |info| {
             info.raft.as_ref().is_some_and(|raft| raft["thisRole"] == "learner")
         });
+        self.wait_for_replica(node, leader);
+    }
+
+    /// Waits until a node has all writes on its disk that `api_node` has accepted so far. After a restore on `api_node`,
+    /// this shows that the node has ended its old services, which still answer for a moment.
+    #[track_caller]
+    pub fn wait_for_replica(&self, node: usize, api_node: usize) {
         // The status of Raft can be half a second old, and does not say what is on the disk.
         let name =
-            self.run(leader, "kubectl create configmap marker-$(date +%s%N) -o jsonpath={.metadata.name}");
+            self.run(api_node, "kubectl create configmap marker-$(date +%s%N) -o jsonpath={.metadata.name}");
         self.wait_for_success(node, &format!("grep -rqaF {} /var/lib/bramble/raft", name.trim()));
     }
 

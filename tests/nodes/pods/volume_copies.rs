@@ -307,6 +307,7 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
     // Node 2 has never heard of the recovery.
     cluster.run(1, "kube-config disable-node --force --skip-drain && kube-config restore --force old.backup");
     start_node(&cluster, 2);
+    [2, 3].into_iter().for_each(|node| cluster.wait_for_replica(node, 1));
     wait_for_list(&cluster, "the newer data is reported", |list| {
         list.volumes[0]
             .problem

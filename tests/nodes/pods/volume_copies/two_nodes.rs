@@ -138,12 +138,14 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     cluster.run(2, "kube-config disable-node --force --skip-drain");
     assert!(cluster.try_run(2, "kube-config volume ls").stdout.contains("default/own "));
     cluster.run(2, "kube-config restore --force empty.backup");
+    cluster.wait_for_replica(1, 2);
     let command = format!("kube-config volume recover default/app --copy-of {volume}");
     wait_for_list(cluster, "the copy is offered", |list| {
         list.other_data.iter().any(|data| data.commands.contains(&command))
     });
     assert!(cluster.run(2, "kube-config volume ls").contains("default/app (gone)"));
-    assert!(cluster.expect_failure(2, "kube-config volume recover app").contains(&command));
+    let error = cluster.expect_failure(2, "kube-config volume recover app");
+    assert!(error.contains(&command), "{error}");
     // Node 2 keeps the directory, which may be newer.
     let (error, command) = (cluster.expect_failure(2, &command), format!("{command} --from node1"));
     assert!(error.contains(&command), "{error}");
