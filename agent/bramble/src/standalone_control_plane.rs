@@ -295,10 +295,10 @@ pub mod tests {
     use cluster::pki::{self, CertificateAndKey};
     use std::time::Duration;
 
+    use api_client::client_from_kubeconfig;
     use api_client::{ApiClient, ResourceApi};
     use compatibility::recorded_interfaces;
     use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-    use upgrade::client_from_kubeconfig;
 
     use super::*;
 
@@ -411,7 +411,7 @@ pub mod tests {
         let cas = ClusterCas::load(&plane.cluster_keys.kv).unwrap();
         let key = files.load_pki().unwrap().0.key;
         let csr = pki::create_signing_request(&key).unwrap();
-        let now = bramble_control_plane::state::join_tokens::current_unix_time();
+        let now = sys::unix_now();
         let tls_with_certificate_from = |issued_at: i64| {
             let authority = cas.signing_authority().unwrap().with_limited_lifetime(issued_at);
             let (certificate, _) = authority.sign_node_certificate(&csr, "node1").unwrap();

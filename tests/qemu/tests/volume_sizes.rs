@@ -59,5 +59,5 @@ fn check_limits(guest: &mut Guest) -> Result<()> {
 
     guest.run_successfully("kube-config data-disk /dev/sda --yes", 4 * MINUTE)?;
     expect_limit(guest, 8)?;
-    guest.wait_for_output("kube-config volume ls", " 8 MiB ", MINUTE).map(drop)
+    guest.wait_for_output("kube-config volume ls", " 8.0 MiB ", MINUTE).map(drop)
 }

@@ -43,9 +43,9 @@ pub use messages::{
 };
 pub use notify_messages::{NotificationFormat, NotifyRequest, NotifyStatus};
 pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};
-pub use problem_messages::{ListedProblem, ProblemList};
+pub use problem_messages::{ListedProblem, ProblemKey, ProblemList};
 pub use service_messages::{ServiceEndpoint, ServiceListener};
 pub use sudo_command::{command_as_root, is_in_sudo_path};
 pub use volume_messages::{
-    ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeRequest, VolumeSummary, format_size,
+    ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeRequest, VolumeSummary,
 };

@@ -1,5 +1,6 @@
 //! The one list of the cluster's problems, as commands and notifications get it from the status pages.
 
+use machine_monitor::UpdateImpact;
 use serde::{Deserialize, Serialize};
 
 /// The problems of the cluster as one node sees them. Those that can cause others come first.
@@ -19,6 +20,8 @@ pub struct ProblemList {
 pub struct ListedProblem {
     /// Is the same on every node for as long as the cause lasts, also when pods are replaced or the text changes.
     pub id: String,
+    pub key: ProblemKey,
+    pub update_impact: UpdateImpact,
     /// The first affected objects, as `NAMESPACE/NAME` or `NAME`. It is empty for some problems of the whole cluster.
     pub objects: Vec<String>,
     pub explanation: String,
@@ -28,22 +31,30 @@ pub struct ListedProblem {
     pub reporting_nodes: Vec<String>,
 }
 
-impl ListedProblem {
-    /// Begins the id of a fault that a part of an agent has reported. With the prefix, a node cannot use the id of a problem
-    /// that follows from the API.
-    pub const REPORTED_ID_PREFIX: &str = "reported/";
-
-    /// The kind of the object that causes the problem, or `Cluster`.
-    pub fn kind(&self) -> &str {
-        self.id.trim_start_matches(Self::REPORTED_ID_PREFIX).split('/').next().unwrap_or_default()
-    }
-
+/// The object that causes a problem, and the reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ProblemKey {
+    /// The kind of the object. It is empty for a problem of the whole cluster.
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
     /// Distinguishes the problems of one object, such as `CertificateExpired`.
-    pub fn reason(&self) -> &str {
-        self.id.rsplit('/').next().unwrap_or_default()
-    }
+    pub reason: String,
+    /// True for an `ObjectFault` in the report of a node. Such faults have ids of their own, so that a node cannot replace the
+    /// text of a problem that the status page has found in the API.
+    pub is_reported: bool,
+}
 
-    pub fn is_reported(&self) -> bool {
-        self.id.starts_with(Self::REPORTED_ID_PREFIX)
+impl ProblemKey {
+    /// Notifications store the id, so a change of its format sends each problem again.
+    pub fn to_id(&self) -> String {
+        let Self { kind, namespace, name, reason, is_reported } = self;
+        let prefix = if *is_reported { "reported/" } else { "" };
+        match (kind.as_str(), namespace.as_str()) {
+            ("", _) => format!("{prefix}Cluster/{reason}"),
+            (_, "") => format!("{prefix}{kind}/{name}/{reason}"),
+            _ => format!("{prefix}{kind}/{namespace}/{name}/{reason}"),
+        }
     }
 }

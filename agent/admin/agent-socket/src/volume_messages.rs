@@ -117,7 +117,3 @@ pub struct OtherVolumeData {
     #[serde(default)]
     pub commands: Vec<String>,
 }
-
-pub fn format_size(bytes: u64) -> String {
-    if bytes < 10 << 30 { format!("{} MiB", bytes.div_ceil(1 << 20)) } else { format!("{} GiB", bytes >> 30) }
-}

@@ -143,7 +143,7 @@ fn add_sample_objects(api: &FakeApi, is_broken: bool) {
             reason: "CertificateExpired".into(),
             explanation: "The certificate of blog.example.org has expired.".into(),
             next_step: "Renew the certificate in its Secret.".into(),
-            detail: String::new(),
+            ..ObjectFault::default()
         });
     });
 }

@@ -1,7 +1,7 @@
 //! Plain explanations of problems, each with a next step. The functions are pure, so each case has a test.
 
 pub(crate) mod cluster;
-mod machine;
+pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod objects;
 mod pod;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_socket::{ListedProblem, ProblemList};
+use agent_socket::{ListedProblem, ProblemKey, ProblemList};
 use serde::{Deserialize, Serialize};
 use sys::{Backoff, doubled_delay};
 
@@ -53,6 +53,8 @@ pub struct NotificationRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct AnnouncedProblem {
+    /// `None` if an older agent has announced the problem, and this leader has not seen it.
+    key: Option<ProblemKey>,
     text: ProblemText,
     reporting_nodes: Vec<String>,
 }
@@ -151,11 +153,15 @@ impl ProblemNotifier {
     fn observe_listed(&mut self, problem: &ListedProblem, elapsed: Duration) {
         let timers = self.timers.entry(problem.id.clone()).or_default();
         *timers = ProblemTimers { listed_for: timers.listed_for + elapsed, absent_for: Duration::ZERO };
-        let current =
-            AnnouncedProblem { text: problem.into(), reporting_nodes: problem.reporting_nodes.clone() };
+        let current = AnnouncedProblem {
+            key: Some(problem.key.clone()),
+            text: problem.into(),
+            reporting_nodes: problem.reporting_nodes.clone(),
+        };
         if let Some(announced) = self.record.announced.get_mut(&problem.id) {
             // Texts contain ages and counts, so a change of them is not worth a write.
             announced.reporting_nodes = current.reporting_nodes;
+            announced.key = current.key;
         } else if timers.listed_for > ANNOUNCEMENT_DELAY
             && self.record.announced.len() < MAX_RECORDED_PROBLEMS
         {
@@ -180,13 +186,13 @@ impl ProblemNotifier {
         };
         if !list.is_complete
             || announced.reporting_nodes.iter().any(|node| list.silent_nodes.contains(node))
-            || list.problems.iter().any(|problem| may_hide(problem, id))
+            || list.problems.iter().any(|problem| may_hide(problem, announced.key.as_ref()))
         {
             timers.absent_for = Duration::ZERO;
         }
         let mut delay =
             doubled_delay(FIRST_RESOLUTION_DELAY, resolutions.saturating_mul(2), MAX_RESOLUTION_DELAY);
-        if id.starts_with(ListedProblem::REPORTED_ID_PREFIX) {
+        if announced.key.as_ref().is_none_or(|key| key.is_reported) {
             delay = delay.max(OBJECT_FAULT_RESOLUTION_DELAY);
         }
         if timers.absent_for > delay && self.observed_at >= self.leads_since + LEADER_WARM_UP {
@@ -221,19 +227,14 @@ impl ProblemNotifier {
     }
 }
 
-/// Whether a listed problem can have taken the place of the problem with the id `KIND/NAMESPACE/NAME/REASON`. For example,
+/// Whether a listed problem can have taken the place of an absent problem. For example,
 /// a crashing workload joins the problem of its node when the node fails, and a certificate that expires soon becomes an
 /// expired certificate. The problems of one node are independent of each other.
-fn may_hide(listed: &ListedProblem, absent_id: &str) -> bool {
-    fn without_reason(id: &str) -> &str {
-        id.rsplit_once('/').map_or("", |(object, _)| object)
-    }
-    let object = without_reason(absent_id);
-    let name = object
-        .trim_start_matches(ListedProblem::REPORTED_ID_PREFIX)
-        .split_once('/')
-        .map_or("", |(_, name)| name);
+fn may_hide(listed: &ListedProblem, absent: Option<&ProblemKey>) -> bool {
+    let is_of_node = listed.key.kind == "Node" && !listed.key.is_reported;
+    let Some(absent) = absent else { return is_of_node };
     let is_affected_by_node =
-        listed.id.starts_with("Node/") && listed.objects.iter().any(|other| other == name);
-    name.contains('/') && (is_affected_by_node || without_reason(&listed.id) == object)
+        is_of_node && listed.objects.contains(&format!("{}/{}", absent.namespace, absent.name));
+    let is_of_same_object = listed.key == ProblemKey { reason: listed.key.reason.clone(), ..absent.clone() };
+    !absent.namespace.is_empty() && (is_affected_by_node || is_of_same_object)
 }

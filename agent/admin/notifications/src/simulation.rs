@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_socket::{ListedProblem, ProblemList};
+use agent_socket::{ListedProblem, ProblemKey, ProblemList};
 use proptest::prelude::*;
 
 use crate::{Notification, NotificationRecord, OutageNotifier, ProblemNotifier};
@@ -138,7 +138,11 @@ fn problem_is_not_resolved_while_it_cannot_be_seen() {
 
 fn listed_problem(id: &str, objects: &[&str]) -> ListedProblem {
     let objects = objects.iter().map(|name| (*name).to_owned()).collect();
-    ListedProblem { id: id.to_owned(), objects, ..ListedProblem::default() }
+    let mut parts = id.trim_start_matches("reported/").split('/').map(str::to_owned);
+    let [kind, reason, name, namespace] =
+        [parts.next(), parts.next_back(), parts.next_back(), parts.next()].map(Option::unwrap_or_default);
+    let key = ProblemKey { kind, namespace, name, reason, is_reported: id.starts_with("reported/") };
+    ListedProblem { id: key.to_id(), key, objects, ..ListedProblem::default() }
 }
 
 #[test]

@@ -7,6 +7,8 @@ use k8s_openapi::{
 
 /// The annotation of mirror pods. Its value is the UID of the static pod.
 pub const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// Begins `status.message` of a pod that the kubelet has not admitted. The API has no field for this, and many reasons.
+pub const POD_REJECTION_PREFIX: &str = "Pod was rejected: ";
 
 /// Whether the pod only represents a static pod of its node. Its deletion does not stop the static pod.
 pub fn is_mirror_pod(pod: &Pod) -> bool {

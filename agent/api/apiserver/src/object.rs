@@ -3,6 +3,7 @@
 pub(crate) use resources::{array_at, str_at};
 use serde_json::{Map, Value, json};
 use store::Revision;
+use sys::unix_now;
 
 pub(crate) const MAX_NESTING_DEPTH: usize = 100;
 
@@ -46,11 +47,6 @@ pub(crate) fn finalizers(object: &Value) -> Vec<&str> {
 /// Returns the time `plus_seconds` seconds from now as `metav1.Time`.
 pub(crate) fn timestamp_after(plus_seconds: i64) -> String {
     resources::values::time::format_rfc3339(unix_now().saturating_add(plus_seconds))
-}
-
-/// Returns the current time in seconds since the epoch.
-pub(crate) fn unix_now() -> i64 {
-    jiff::Timestamp::now().as_second()
 }
 
 pub(crate) fn new_uid() -> String {

@@ -156,7 +156,7 @@ impl ServiceAccountTokens {
         let pod = if let BoundObject::Pod(pod, _) = &bound_object { Some(pod) } else { None };
         check_node_token_request(&self.storage, user, spec, pod, &self.issuer)
             .map_err(|denial| Status::forbidden("", "serviceaccounts", account, &denial.to_string()))?;
-        let now = object::unix_now();
+        let now = sys::unix_now();
         let mut kubernetes_claims =
             json!({"namespace": namespace, "serviceaccount": name_and_uid(service_account)});
         bound_object.add_claims(&mut kubernetes_claims);
@@ -264,7 +264,7 @@ impl ServiceAccountTokens {
         if str_at(&claims, "/iss") != self.issuer {
             return Err(TokenError::OtherIssuer);
         }
-        check_token_time(&claims, object::unix_now())?;
+        check_token_time(&claims, sys::unix_now())?;
         let valid_audiences: Vec<String> = audiences
             .iter()
             .filter(|a| array_at(&claims, "/aud").iter().any(|aud| aud == *a))
@@ -391,7 +391,7 @@ fn is_past_deletion(object: &Value) -> bool {
     let deletion_time = str_at(object, "/metadata/deletionTimestamp");
     !deletion_time.is_empty()
         && resources::values::time::parse_rfc3339(deletion_time)
-            .is_none_or(|time| time + CLOCK_SKEW_SECONDS < object::unix_now())
+            .is_none_or(|time| time + CLOCK_SKEW_SECONDS < sys::unix_now())
 }
 
 fn check_token_time(claims: &Value, now: i64) -> std::result::Result<(), TokenError> {

@@ -66,7 +66,7 @@ const SETTINGS_FAULT: NotifierFault = NotifierFault {
 
 impl NotifierFault {
     fn is_cause_of(&self, problem: &ListedProblem) -> bool {
-        problem.reason() == self.reason
+        problem.key.reason == self.reason
     }
 
     /// `cause` continues the summary.

@@ -74,6 +74,7 @@ fn describe_error(error: anyhow::Error) -> ObjectFault {
             "Run `kube-config upgrade --window`, and read the leader's log with `journalctl -u bramble`."
                 .to_owned(),
         detail: format!("{error:#}"),
+        update_impact: machine_monitor::UpdateImpact::Harmless,
         ..ObjectFault::default()
     }
 }

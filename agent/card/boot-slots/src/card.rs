@@ -146,7 +146,8 @@ fn replace_config(boot: &Path, old_config: &[u8], new_config: &[u8]) -> io::Resu
     if old_config == new_config {
         return Ok(());
     }
-    // The first sector has the whole block in any case, but a power cut can damage the user's lines.
+    // A power cut during a write of several sectors can damage the user's lines, so the old file is saved first. The block
+    // that selects the slot is safe, because it fits into the first sector.
     if old_config.iter().skip(SECTOR_SIZE).ne(new_config.iter().skip(SECTOR_SIZE)) {
         write_synced(boot, CONFIG_BACKUP_FILE, old_config)?;
     }

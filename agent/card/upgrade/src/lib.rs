@@ -17,7 +17,6 @@
 //!
 //! [`drain`] moves the pods of a node to others, before its upgrade or before it leaves its cluster.
 
-mod admin_client;
 mod annotations;
 mod card;
 mod card_system;
@@ -35,7 +34,6 @@ mod testing;
 mod tests;
 pub mod window;
 
-pub use admin_client::{KubeconfigError, client_from_kubeconfig};
 pub use annotations::{
     BootStatus, ROLLBACK_REASON, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
     UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, is_node_upgrading,

@@ -51,7 +51,6 @@ use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::node_stream::LeaderDialer;
 use crate::recovery::state_backup::StateExporter;
 use crate::settings::ControlPlaneSettings;
-use crate::state::join_tokens;
 use crate::state::member_roster::MemberRoster;
 use crate::state::node_files::{NodeFiles, NodeMembershipState};
 
@@ -140,7 +139,7 @@ impl ControlPlane {
             return commands::execute(&self.cluster_keys, &self.api_server, status, command).await;
         }
         let cas = self.load_cas()?;
-        let authority = cas.signing_authority()?.with_limited_lifetime(join_tokens::current_unix_time());
+        let authority = cas.signing_authority()?.with_limited_lifetime(sys::unix_now());
         let administrator = authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?;
         let client = self.client.for_administrator(pki::tls_client_config(
             &cas.trusted_certificates(),

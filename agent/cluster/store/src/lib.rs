@@ -38,6 +38,6 @@ pub use replication::membership_change::{BootstrapError, MembershipChangeError, 
 pub use replication::thread_priority::prioritize_current_thread;
 pub use replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
 pub use state_export::{create_empty_store_directory, create_store_directory};
-pub use status::{MemberProgress, RaftRole, StoreStatus};
+pub use status::{DiskWriteFailure, MemberProgress, RaftRole, StoreStatus};
 pub use store::{Store, StoreConfig, WeakStore};
 pub use wire::{DecodeError, KeyspaceSnapshot, LOG_FORMAT_VERSION};

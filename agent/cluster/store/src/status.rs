@@ -61,7 +61,7 @@ pub struct StoreStatus {
     /// What the leader knows about the logs of the other members. Empty on all other nodes.
     pub progress: Vec<MemberProgress>,
     /// The last write error, until a write succeeds again.
-    pub disk_error: Option<String>,
+    pub disk_error: Option<DiskWriteFailure>,
     pub disk_space: DiskSpace,
     /// The best state that the disks of a majority of the voters have. Only the leader knows it.
     pub majority_disk_space: Option<DiskSpace>,
@@ -70,6 +70,13 @@ pub struct StoreStatus {
     /// Whether this node no longer takes part because its disk lost log entries that it had acknowledged. It
     /// needs a new Raft id and an empty directory.
     pub has_lost_entries: bool,
+}
+
+/// An I/O error that can be cloned and compared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskWriteFailure {
+    pub kind: std::io::ErrorKind,
+    pub message: String,
 }
 
 impl StoreStatus {

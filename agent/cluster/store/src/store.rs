@@ -488,7 +488,7 @@ impl Kv for Store {
                 return Err(CommitError::NotLeader);
             }
             if let Some(error) = &status.disk_error {
-                return Err(CommitError::Disk(error.clone()));
+                return Err(CommitError::Disk(error.message.clone()));
             }
             // An entry that does not fit would stay before all later ones, also before small deletions.
             let is_too_large = inner.disk_gauge.get().max_txn_bytes.is_some_and(|limit| size as u64 > limit);

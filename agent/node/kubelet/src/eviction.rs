@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_core::ResourceExt;
+use sys::format_size;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::eviction::image_gc::remove_unused_images;
 use crate::node::local_node::LocalNode;
-use crate::node::machine_info::format_mebibytes;
 use crate::node::pressure::{EVICTED_REASON, PressureCondition};
 use crate::pod::cleanup::remove_dead_containers;
 use crate::state_machine::pod_settings::{duration_from_seconds, namespaced_name};
@@ -323,7 +323,7 @@ fn describe_scarcest_signal(
 
 /// Formats an amount of a resource for logs.
 fn format_amount(resource: StarvedResource, amount: u64) -> String {
-    if resource.is_in_bytes() { format_mebibytes(amount) } else { amount.to_string() }
+    if resource.is_in_bytes() { format_size(amount) } else { amount.to_string() }
 }
 
 /// Returns when the signals have to be read again: sooner if less memory or disk space is available.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 use state_file::StateFileError;
 use state_file::protected_file::ProtectedFileError;
 
@@ -10,7 +11,7 @@ use state_file::protected_file::ProtectedFileError;
 #[derive(Debug, thiserror::Error)]
 pub enum LocalVolumeError {
     #[error(
-        "the volume's directory {0} is missing: mount its disk, restore a backup with `kube-config volume restore`, or \
+        "{MISSING_DIRECTORY_PREFIX} {0} is missing: mount its disk, restore a backup with `kube-config volume restore`, or \
          continue from a copy with `kube-config volume recover`. To start with an empty volume, type `mkdir -p -m 777 {0}` on the node"
     )]
     DirectoryMissing(PathBuf),

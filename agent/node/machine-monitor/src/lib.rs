@@ -28,7 +28,9 @@ use serde::{Deserialize, Serialize};
 pub use disk_writes::DiskWrites;
 pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
-pub use object_fault::{ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter};
+pub use object_fault::{
+    ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter, UpdateImpact,
+};
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
 };

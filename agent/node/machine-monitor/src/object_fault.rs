@@ -30,6 +30,31 @@ pub struct ObjectFault {
     pub next_step: String,
     /// Text from objects, containers or other programs. It can contain secrets, so users have to sign in to see it.
     pub detail: String,
+    #[serde(default = "UpdateImpact::unknown")]
+    pub update_impact: UpdateImpact,
+}
+
+/// Whether a problem keeps the nodes from rebooting for an update.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum UpdateImpact {
+    /// A reboot could lose a node, the majority or data.
+    Blocks,
+    /// A backup is missing. The update makes a backup first, so the problem counts only after that attempt.
+    BlocksAfterBackup,
+    /// The problem counts only if it appears during the update. A broken application must not keep security fixes away.
+    #[default]
+    BlocksIfNew,
+    Harmless,
+    /// An agent of another version has reported the fault.
+    #[serde(other)]
+    Unknown,
+}
+
+impl UpdateImpact {
+    fn unknown() -> Self {
+        Self::Unknown
+    }
 }
 
 impl ObjectFault {
@@ -37,6 +62,11 @@ impl ObjectFault {
     pub fn new(kind: &str, namespace: &str, name: &str, reason: &str) -> Self {
         let [kind, namespace, name, reason] = [kind, namespace, name, reason].map(str::to_owned);
         Self { kind, namespace, name, reason, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn blocking_updates(self) -> Self {
+        Self { update_impact: UpdateImpact::Blocks, ..self }
     }
 
     /// Returns a command for the object, such as `kubectl -n shop describe ingress web`.

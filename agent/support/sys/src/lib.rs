@@ -12,6 +12,7 @@ mod low_priority;
 mod machine_usage;
 mod mounts;
 mod process;
+mod size;
 mod sockets;
 mod time;
 
@@ -38,5 +39,6 @@ pub use mounts::{
     is_mount_point, is_mount_shared, isolate_from_host_mounts, make_mount_shared, unmount_below,
 };
 pub use process::{open_pidfd, process_start_time, read_boot_id, wait_for_process_exit};
+pub use size::format_size;
 pub use sockets::{CLUSTER_INTERFACE_PREFIX, defer_port_selection, set_socket_option};
-pub use time::{now_rfc3339, sleep_until_deadline};
+pub use time::{now_rfc3339, sleep_until_deadline, unix_now};

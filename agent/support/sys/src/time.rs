@@ -1,4 +1,9 @@
-//! Timestamps as text, and optional deadlines.
+//! The current time, and optional deadlines.
+
+/// Returns the seconds since 1970.
+pub fn unix_now() -> i64 {
+    jiff::Timestamp::now().as_second()
+}
 
 /// Returns the current time in RFC 3339 with nanoseconds.
 pub fn now_rfc3339() -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, UpdateImpact};
 use serde::{Deserialize, Serialize};
 use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
 
@@ -100,6 +100,7 @@ impl BackupRecord {
         let cluster_fault = |reason, explanation: &str, next_step: &str| ObjectFault {
             explanation: explanation.to_owned(),
             next_step: next_step.to_owned(),
+            update_impact: UpdateImpact::BlocksAfterBackup,
             ..ObjectFault::new("", "", "", reason)
         };
         let (mut faults, retry) = (Vec::new(), "Then type `kube-config auto-backup run`.");
@@ -117,11 +118,16 @@ impl BackupRecord {
             ));
         }
         if let Some(failure) = &self.check_failure {
-            faults.push(failure.complete_fault(cluster_fault(
-                "BackupCheckFailed",
-                "The backups could not be checked and thinned out",
-                "`kube-config auto-backup check` repeats the check.",
-            )));
+            faults.push(
+                failure.complete_fault(
+                    cluster_fault(
+                        "BackupCheckFailed",
+                        "The backups could not be checked and thinned out",
+                        "`kube-config auto-backup check` repeats the check.",
+                    )
+                    .blocking_updates(),
+                ),
+            );
         }
         let common_cause = self.failure.as_ref().map(|failure| failure.cause);
         for (claim, failure) in
@@ -129,6 +135,7 @@ impl BackupRecord {
         {
             let (namespace, name) = claim.split_once('/').unwrap_or_default();
             let mut fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, "BackupFailed");
+            fault.update_impact = UpdateImpact::BlocksAfterBackup;
             let annotate = fault.kubectl_command("annotate --overwrite", "pvc");
             fault.explanation = format!("The claim {claim} was not backed up");
             fault.next_step =

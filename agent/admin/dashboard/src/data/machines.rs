@@ -7,15 +7,14 @@ use futures::future::join_all;
 use machine_monitor::{DAY_SAMPLES, FaultImpact, HOUR_SAMPLES, MachineReport, ObjectFault, PodUsageSample};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
+use sys::format_size;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::data::usage::{NodeUsageReport, UsageSource};
 use crate::diagnosis::{Diagnosis, MachineCondition, diagnose_fault, machine_conditions};
 use crate::pages::chart::{UsageChart, draw_machine_charts};
-use crate::pages::text::{
-    MAX_MESSAGE_CHARS, format_bytes, sanitize_name, sanitize_optional_name, sanitize_text,
-};
+use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_optional_name, sanitize_text};
 use crate::rows::PodRow;
 
 /// The load changes only once a minute, but a fault has to show sooner.
@@ -132,7 +131,7 @@ impl MachineSummary {
             ),
             (
                 "Written since boot",
-                writes.map_or_else(unknown, |w| format!("{} to {}", format_bytes(w.bytes), w.disk)),
+                writes.map_or_else(unknown, |w| format!("{} to {}", format_size(w.bytes), w.disk)),
             ),
             ("Uptime", uptime.map_or_else(unknown, format_duration_without_years)),
         ];
@@ -146,7 +145,7 @@ impl MachineSummary {
         let rates: Vec<u64> =
             self.report.last_day.iter().filter_map(|sample| sample.written.map(u64::from)).collect();
         let count = rates.len() as u64;
-        let bytes = format_bytes((rates.iter().sum::<u64>() * SECONDS_PER_DAY).checked_div(count)?);
+        let bytes = format_size((rates.iter().sum::<u64>() * SECONDS_PER_DAY).checked_div(count)?);
         match count * 24 / DAY_SAMPLES as u64 {
             0 => None,
             hours @ ..24 => Some(format!("{bytes}, estimated from {hours}h")),
@@ -244,6 +243,7 @@ fn sanitize_object_fault(fault: &ObjectFault) -> ObjectFault {
         explanation: sanitize_text(&fault.explanation, MAX_MESSAGE_CHARS),
         next_step: sanitize_text(&fault.next_step, MAX_MESSAGE_CHARS),
         detail: sanitize_text(fault.detail.trim(), MAX_MESSAGE_CHARS),
+        update_impact: fault.update_impact,
     }
 }
 

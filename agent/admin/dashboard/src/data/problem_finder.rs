@@ -49,6 +49,8 @@ fn to_listed_problem(problem: ClusterProblem) -> ListedProblem {
     });
     ListedProblem {
         id: problem.id,
+        key: problem.key,
+        update_impact: problem.update_impact,
         objects: objects.collect(),
         explanation: problem.diagnosis.explanation,
         next_step: problem.diagnosis.next_step,

@@ -5,6 +5,8 @@ use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
 use super::{Diagnosis, as_sentence};
 use crate::rows::StatusStyle;
 
+pub(crate) const TIME_SERVER_CHECK: &str = "time-server";
+
 /// In degrees Celsius.
 const WARM_TEMPERATURE: f64 = 70.0;
 
@@ -115,7 +117,7 @@ fn clock_condition(is_synchronized: bool) -> MachineCondition {
         return MachineCondition::good("clock ok");
     }
     MachineCondition::problem(
-        "time-server",
+        TIME_SERVER_CHECK,
         "clock not set",
         "No time server sets the clock of this node, so its time can be wrong.",
         "Allow UDP port 123 to the internet, or name a server of your network: `NTP=` in /etc/systemd/timesyncd.conf.",

@@ -3,9 +3,10 @@
 use api_client::node::node_condition;
 use k8s_openapi::api::core::v1::Node;
 use resources::values::time::format_duration_without_years;
+use sys::format_size;
 
 use super::Diagnosis;
-use crate::pages::text::{format_bytes, sanitize_optional_name};
+use crate::pages::text::sanitize_optional_name;
 
 /// The name of the fault that an agent reports for a full disk. Disk pressure has the same cause, and so the same id.
 pub(crate) const DISK_FULL_CHECK: &str = "disk-full";
@@ -191,7 +192,7 @@ pub(crate) fn diagnose_full_volume(disk: &Diagnosis, volume: &LargestVolume) -> 
         let command = format!("kube-config volume move {namespace}/{name} NODE");
         ("volume", format!("Delete files in the volume, or move it to a node with more space: `{command}`."))
     };
-    let (used, size) = (format_bytes(volume.used_bytes), format_bytes(volume.disk_bytes));
+    let (used, size) = (format_size(volume.used_bytes), format_size(volume.disk_bytes));
     Diagnosis::new(
         format!(
             "{} The {data} of the claim {namespace}/{name} uses {used} of the disk's {size}.",

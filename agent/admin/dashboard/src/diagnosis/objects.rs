@@ -1,6 +1,7 @@
 //! Explains problems of workloads, claims, Services and Ingresses.
 
 use k8s_openapi::api::apps::v1::Deployment;
+use resources::rules::quota::{EXCEEDED_QUOTA_PREFIX, FAILED_QUOTA_PREFIX};
 
 use super::Diagnosis;
 
@@ -18,7 +19,7 @@ pub(crate) fn diagnose_deployment(deployment: &Deployment) -> Option<Diagnosis> 
 pub(crate) fn diagnose_failed_creation(kind: &str, message: &str) -> Diagnosis {
     let next_step = if message.contains("service account") || message.contains("serviceaccount") {
         "Create the ServiceAccount, or correct `serviceAccountName`."
-    } else if message.contains("quota") {
+    } else if message.contains(EXCEEDED_QUOTA_PREFIX) || message.contains(FAILED_QUOTA_PREFIX) {
         "Set or lower `resources` of the pods, or raise the quota: `kubectl describe quota`."
     } else {
         "Correct the template of its pods, or the policy that refuses them."

@@ -2,6 +2,7 @@
 
 use api_client::pod::{assigned_node, pod_condition, pod_phase};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
+use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 
 use super::Diagnosis;
 
@@ -295,7 +296,7 @@ fn memory_limit(pod: &Pod, container: &str) -> Option<String> {
 /// Explains a warning about a pod that has not started or is not ready. Its status does not contain the reason.
 pub(crate) fn diagnose_event(reason: &str, message: &str) -> Option<Diagnosis> {
     let (explanation, next_step) = match reason {
-        "FailedMount" if message.contains("the volume's directory") => (
+        "FailedMount" if message.contains(MISSING_DIRECTORY_PREFIX) => (
             "The node lacks the data of a local volume of the pod.",
             "`kube-config volume ls` names the command that brings the data back.",
         ),

@@ -2,8 +2,9 @@
 
 use machine_monitor::{PodUsageSample, UsageSample};
 use std::fmt::Write as _;
+use sys::format_size;
 
-use crate::pages::text::{format_bytes, format_millicores};
+use crate::pages::text::format_millicores;
 
 /// The height of all charts in the units of their paths. `charts.html` has the same number.
 const CHART_HEIGHT: u64 = 40;
@@ -35,7 +36,7 @@ impl ChartUnit {
             Self::Percent => format!("{} %", value.min(100)),
             Self::BytesPerSecond => format_rate(value),
             Self::Millicores => format_millicores(value),
-            Self::Bytes => format_bytes(value),
+            Self::Bytes => format_size(value),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_socket::ProblemKey;
+use machine_monitor::UpdateImpact;
 use serde::Serialize;
 
 use crate::diagnosis::Diagnosis;
@@ -17,8 +19,12 @@ const CRON_JOB_SUFFIX_DIGITS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterProblem {
-    /// Stays the same while the cause lasts. Notifications store it, so a change of its format sends each problem again.
+    /// Stays the same while the cause lasts.
     pub(crate) id: String,
+    #[serde(skip)]
+    pub(crate) key: ProblemKey,
+    #[serde(skip)]
+    pub(crate) update_impact: UpdateImpact,
     pub(crate) objects: Vec<AffectedObject>,
     /// The number of objects that are not in `objects`.
     pub(crate) other_objects: usize,
@@ -87,19 +93,17 @@ impl ObjectKey {
     }
 
     /// All Jobs of a CronJob have the same id, so a CronJob that always fails is one problem.
-    pub(super) fn problem_id(&self, reason: &str) -> String {
+    pub(super) fn problem_id(&self, reason: &str) -> ProblemKey {
         let Self { kind, namespace, name } = self;
         let is_schedule = |suffix: &str| {
             suffix.len() == CRON_JOB_SUFFIX_DIGITS && suffix.bytes().all(|byte| byte.is_ascii_digit())
         };
-        match name.rsplit_once('-') {
-            Some((cron_job, suffix)) if kind == "Job" && is_schedule(suffix) => {
-                format!("CronJob/{namespace}/{cron_job}/{reason}")
-            }
-            _ if kind.is_empty() => format!("Cluster/{reason}"),
-            _ if namespace.is_empty() => format!("{kind}/{name}/{reason}"),
-            _ => format!("{kind}/{namespace}/{name}/{reason}"),
-        }
+        let (kind, name) = match name.rsplit_once('-') {
+            Some((cron_job, suffix)) if kind == "Job" && is_schedule(suffix) => ("CronJob", cron_job),
+            _ => (kind.as_str(), name.as_str()),
+        };
+        let [kind, namespace, name, reason] = [kind, namespace, name, reason].map(str::to_owned);
+        ProblemKey { kind, namespace, name, reason, is_reported: false }
     }
 
     fn page_path(&self) -> String {
@@ -145,14 +149,16 @@ impl<'a> ProblemCollector<'a> {
     /// Adds a problem of an object. If the id is already listed, the earlier diagnosis stays.
     pub(super) fn add_problem(
         &mut self,
-        id: String,
+        key: ProblemKey,
         object: ObjectKey,
         diagnosis: Diagnosis,
     ) -> ProblemCause {
         let is_of_cluster = object.kind.is_empty();
-        let index = *self.indexes_by_id.entry(id).or_insert_with_key(|id| {
+        let index = *self.indexes_by_id.entry(key.to_id()).or_insert_with_key(|id| {
             self.problems.push(ClusterProblem {
                 id: id.clone(),
+                key,
+                update_impact: UpdateImpact::default(),
                 objects: Vec::new(),
                 other_objects: 0,
                 diagnosis,
@@ -167,6 +173,24 @@ impl<'a> ProblemCollector<'a> {
             self.add_named_object(ProblemCause::Listed(index), object);
         }
         ProblemCause::Listed(index)
+    }
+
+    /// Adds a problem during which no node may reboot for an update.
+    pub(super) fn add_blocking_problem(
+        &mut self,
+        key: ProblemKey,
+        object: ObjectKey,
+        diagnosis: Diagnosis,
+    ) -> ProblemCause {
+        let cause = self.add_problem(key, object, diagnosis);
+        self.set_update_impact(cause, UpdateImpact::Blocks);
+        cause
+    }
+
+    pub(super) fn set_update_impact(&mut self, cause: ProblemCause, impact: UpdateImpact) {
+        if let ProblemCause::Listed(index) = cause {
+            self.problems[index].update_impact = impact;
+        }
     }
 
     pub(super) fn add_named_object(&mut self, cause: ProblemCause, object: ObjectKey) {

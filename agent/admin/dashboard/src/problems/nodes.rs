@@ -10,6 +10,7 @@ use super::{ProblemSources, add_pod_with_workload};
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::{MachineCache, MachineSummary};
 use crate::diagnosis::cluster::{diagnose_lost_leader, diagnose_voters};
+use crate::diagnosis::machine::TIME_SERVER_CHECK;
 use crate::diagnosis::node::{
     CopyState, DISK_FULL_CHECK, LargestVolume, NodeTrouble, StrandedClaim, diagnose_cordoned_node,
     diagnose_full_volume, diagnose_lost_node, diagnose_removed_node,
@@ -29,7 +30,7 @@ const FULL_DISK_DIVISOR: u64 = 5;
 /// A silent node and a removed node have the same id, because the removal does not bring back the node's volumes.
 const LOST_NODE_REASON: &str = "Lost";
 /// These checks fail on several nodes for the same cause, so they are one problem.
-const CLUSTER_WIDE_CHECKS: [&str; 2] = ["time-server", "store-quota"];
+const CLUSTER_WIDE_CHECKS: [&str; 2] = [TIME_SERVER_CHECK, "store-quota"];
 
 /// Needs no object of the API, which is unavailable without a leader.
 pub(super) fn add_leader_problem(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
@@ -41,7 +42,8 @@ pub(super) fn add_leader_problem(problems: &mut ProblemCollector<'_>, sources: &
         return;
     }
     let cluster = ObjectKey::default();
-    let cause = problems.add_problem(cluster.problem_id("NoLeader"), cluster, diagnose_lost_leader(raft));
+    let cause =
+        problems.add_blocking_problem(cluster.problem_id("NoLeader"), cluster, diagnose_lost_leader(raft));
     for voter in raft.voters.iter().filter(|voter| machines.silent_nodes().contains(*voter)) {
         problems.add_named_object(cause, ObjectKey::node(voter));
     }
@@ -58,7 +60,7 @@ pub(super) fn add_majority_problem(problems: &mut ProblemCollector<'_>, sources:
         && let Some(diagnosis) = diagnose_voters(raft.voters.len(), &silent_voters)
     {
         let cluster = ObjectKey::default();
-        problems.add_problem(cluster.problem_id("NoSpareVoter"), cluster, diagnosis);
+        problems.add_blocking_problem(cluster.problem_id("NoSpareVoter"), cluster, diagnosis);
     }
 }
 
@@ -75,7 +77,7 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector<'_>, sources: &P
         } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, !pods.is_empty(), sources)
         {
             let key = ObjectKey::node(&node.name);
-            problems.add_problem(key.problem_id(reason), key, diagnosis)
+            problems.add_blocking_problem(key.problem_id(reason), key, diagnosis)
         } else {
             continue;
         };
@@ -88,7 +90,7 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector<'_>, sources: &P
     for name in removed_nodes.into_iter().filter(|name| cache.is_node_removed(name)) {
         let (key, diagnosis) =
             (ObjectKey::node(name), diagnose_removed_node(name, &stranded_claims(name, sources)));
-        let cause = problems.add_problem(key.problem_id(LOST_NODE_REASON), key, diagnosis);
+        let cause = problems.add_blocking_problem(key.problem_id(LOST_NODE_REASON), key, diagnosis);
         add_dependents(problems, cause, cache, name, waiting_pods.get(name).map_or(&[], Vec::as_slice));
     }
 }
@@ -109,7 +111,11 @@ pub(super) fn add_machine_problems(problems: &mut ProblemCollector<'_>, sources:
                 true => ObjectKey::default().problem_id(&condition.check),
                 false => key.problem_id(&condition.check),
             };
-            let cause = problems.add_problem(id, key, diagnosis);
+            let cause = match condition.check.as_str() {
+                // An update needs only the leader's clock, which the leader checks itself.
+                TIME_SERVER_CHECK => problems.add_problem(id, key, diagnosis),
+                _ => problems.add_blocking_problem(id, key, diagnosis),
+            };
             problems.add_reporting_node(cause, &machine.name);
         }
     }

@@ -1,7 +1,7 @@
 //! Lists the faults of objects that the nodes have reported.
 
-use agent_socket::ListedProblem;
-use machine_monitor::ObjectFault;
+use agent_socket::ProblemKey;
+use machine_monitor::{ObjectFault, UpdateImpact};
 
 use super::ProblemSources;
 use super::collector::{ObjectKey, ProblemCause, ProblemCollector};
@@ -29,10 +29,20 @@ pub(super) fn add_reported_problems(
             problems.add_named_object(cause, key);
             continue;
         }
-        let id = format!("{}{}", ListedProblem::REPORTED_ID_PREFIX, key.problem_id(&fault.reason));
+        let id = ProblemKey { is_reported: true, ..key.problem_id(&fault.reason) };
         let diagnosis = Diagnosis::new(&fault.explanation, &fault.next_step).with_detail(&fault.detail);
         let cause = problems.add_problem(id, key, diagnosis);
+        problems.set_update_impact(cause, update_impact_of(fault));
         problems.add_reporting_node(cause, node_name);
+    }
+}
+
+/// Older agents do not report the impact. Their faults of nodes and claims concern certificates, copies and backups.
+fn update_impact_of(fault: &ObjectFault) -> UpdateImpact {
+    match (fault.update_impact, fault.kind.as_str()) {
+        (UpdateImpact::Unknown, "Node" | "PersistentVolumeClaim") => UpdateImpact::Blocks,
+        (UpdateImpact::Unknown, _) => UpdateImpact::BlocksIfNew,
+        (impact, _) => impact,
     }
 }
 
@@ -55,4 +65,17 @@ fn find_node_cause(
     let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;
     let nodes = [&volume.node_name, &volume.copy_node_name].into_iter();
     nodes.filter(|name| cache.is_node_down(name)).find_map(|name| problems.cause_of(&ObjectKey::node(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_copy_of_an_older_agent_blocks_updates() {
+        let impact = |json| update_impact_of(&serde_json::from_str(json).unwrap());
+        assert_eq!(impact(r#"{"kind": "PersistentVolumeClaim"}"#), UpdateImpact::Blocks);
+        assert_eq!(impact(r#"{"kind": "Ingress"}"#), UpdateImpact::BlocksIfNew);
+        assert_eq!(impact(r#"{"kind": "Node", "updateImpact": "harmless"}"#), UpdateImpact::Harmless);
+    }
 }

@@ -61,6 +61,7 @@ fn object_fault(kind: &str, name: &str, reason: &str) -> ObjectFault {
         explanation: "It\nfails.".into(),
         next_step: "Repair it.".into(),
         detail: "MARKER".into(),
+        ..ObjectFault::default()
     }
 }
 

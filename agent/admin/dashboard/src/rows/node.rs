@@ -8,15 +8,14 @@ use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use resources::values::quantity::ResourceQuantity;
 use serde::Serialize;
+use sys::format_size;
 use update_bundle::UPDATE_AVAILABLE_ANNOTATION;
 
 use super::pod_resources::is_device;
 use super::{StatusStyle, TableRow};
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::node::{NodeTrouble, diagnose_node, find_node_trouble};
-use crate::pages::text::{
-    MAX_LIST_ITEMS, ObjectTime, format_bytes, sanitize_name, sanitize_names, sanitize_optional_name,
-};
+use crate::pages::text::{MAX_LIST_ITEMS, ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
 
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
@@ -77,9 +76,9 @@ pub(crate) struct DisplayedCapacity {
 impl NodeRow {
     /// Such as `320 MiB of 3.5 GiB`.
     pub(crate) fn requested_memory_text(&self) -> String {
-        let requested = format_bytes(self.requested_memory_bytes);
+        let requested = format_size(self.requested_memory_bytes);
         match self.allocatable_memory_bytes {
-            Some(allocatable) => format!("{requested} of {}", format_bytes(allocatable)),
+            Some(allocatable) => format!("{requested} of {}", format_size(allocatable)),
             None => requested,
         }
     }
@@ -185,7 +184,7 @@ fn format_memory(quantity: &str) -> String {
         let number: u64 = quantity.strip_suffix(unit)?.parse().ok()?;
         number.checked_mul(factor)
     });
-    bytes.map_or_else(|| sanitize_name(quantity), format_bytes)
+    bytes.map_or_else(|| sanitize_name(quantity), format_size)
 }
 
 #[cfg(test)]

@@ -6,14 +6,14 @@ use api_client::selector::{Labels, pod_spec_allows_node};
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodSpec, PodStatus};
 use machine_monitor::PodUsageSample;
 use serde::Serialize;
+use sys::format_size;
 
 use super::pod_resources::{ContainerRow, RequestedResources, format_resource_list};
 use super::{NodeRow, StatusStyle, TableRow};
 use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
 use crate::filter::{RowFilter, encode_url_component};
 use crate::pages::text::{
-    MAX_LIST_ITEMS, ObjectTime, format_bytes, format_millicores, sanitize_name, sanitize_names,
-    sanitize_optional_name,
+    MAX_LIST_ITEMS, ObjectTime, format_millicores, sanitize_name, sanitize_names, sanitize_optional_name,
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -108,7 +108,7 @@ impl PodRow {
     }
 
     pub(crate) fn memory_text(&self) -> String {
-        self.usage.map(|usage| format_bytes(u64::from(usage.memory_kib) << 10)).unwrap_or_default()
+        self.usage.map(|usage| format_size(u64::from(usage.memory_kib) << 10)).unwrap_or_default()
     }
 
     pub(crate) fn job_uid(&self) -> Option<&str> {

@@ -3,12 +3,13 @@
 use jiff::Timestamp;
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
+use sys::format_size;
 use volume_rules::{MAX_BACKUP_AGE, StoredVolume, StoredVolumeKind, find_newest_copy};
 
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
-use crate::pages::text::{MAX_MESSAGE_CHARS, format_bytes, sanitize_name, sanitize_text};
+use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use crate::rows::{ClaimRow, StatusStyle};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -72,7 +73,7 @@ impl CopiedData {
             has_missing_copy: in_state(CopyState::Missing).next().is_some(),
             is_known: cache.volumes.was_listed(),
             sizes_text: sizes
-                .map(|(copied, used)| format!("{} of {}", format_bytes(copied), format_bytes(used))),
+                .map(|(copied, used)| format!("{} of {}", format_size(copied), format_size(used))),
         }
     }
 
@@ -122,7 +123,7 @@ impl ClaimSummary {
 
     pub(crate) fn used_text(&self) -> String {
         match self.used_bytes {
-            Some(bytes) => format_bytes(bytes),
+            Some(bytes) => format_size(bytes),
             None if self.row.phase == "Bound" => "unknown".to_owned(),
             None => String::new(),
         }
@@ -138,7 +139,7 @@ impl ClaimSummary {
     }
 
     pub(crate) fn size_text(&self) -> String {
-        format_bytes(self.row.size_bytes)
+        format_size(self.row.size_bytes)
     }
 }
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use sys::format_size;
 
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::filter::{RowFilter, filtered_page_path};
-use crate::pages::text::{ObjectTime, format_bytes, format_millicores};
+use crate::pages::text::{ObjectTime, format_millicores};
 use crate::rows::{JobProgress, JobState, PodRow, StatusStyle};
 
 /// So many workloads are always visible, and the others are folded.
@@ -74,7 +75,7 @@ impl WorkloadSummary {
     /// Such as `12m CPU · 45 MiB`. Empty if the usage is unknown.
     pub(crate) fn usage_text(&self) -> String {
         let cpu = self.millicores.map(|value| format!("{} CPU", format_millicores(value)));
-        cpu.into_iter().chain(self.memory_bytes.map(format_bytes)).collect::<Vec<_>>().join(" · ")
+        cpu.into_iter().chain(self.memory_bytes.map(format_size)).collect::<Vec<_>>().join(" · ")
     }
 
     pub(crate) fn status_text(&self) -> String {

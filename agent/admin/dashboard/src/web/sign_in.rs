@@ -85,7 +85,7 @@ impl TokenClient {
     ) -> Result<bool, TokenError> {
         let last_review =
             self.reviews.lock().get(token).and_then(|reviews| reviews.get(&permission).copied());
-        // A user who was refused at the sign-in adds a role and tries again at once.
+        // Only refused lists are cached. A refused sign-in is reviewed again, because the user may just have added the role.
         let keeps_refusal = matches!(permission, RequiredPermission::List(_));
         if let Some(review) = last_review
             && review.time.elapsed() < RECHECK_INTERVAL

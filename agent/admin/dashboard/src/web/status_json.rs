@@ -48,7 +48,7 @@ struct ReviewedFieldFormatter {
 }
 
 impl ReviewedFieldFormatter {
-    fn is_reviewed(&self) -> bool {
+    fn is_in_reviewed_field(&self) -> bool {
         let Some((key, parents)) = self.keys.split_last() else { return false };
         let prefix = format!("\n{}: ", parents.join("."));
         let fields = REVIEWED_FIELDS.split_once(&prefix).and_then(|(_, rest)| rest.lines().next());
@@ -74,7 +74,7 @@ impl Formatter for ReviewedFieldFormatter {
     }
 
     fn begin_string<W: ?Sized + Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.writes_text = self.is_in_key || self.is_reviewed();
+        self.writes_text = self.is_in_key || self.is_in_reviewed_field();
         // Tests then name the field, instead of passing with an empty string.
         debug_assert!(self.writes_text || cfg!(test), "add {} to REVIEWED_FIELDS", self.keys.join("."));
         CompactFormatter.begin_string(writer)

@@ -48,6 +48,7 @@ fn dashboard_with_secrets() -> TestDashboard {
             explanation: format!("The {kind} does not work."),
             next_step: "Correct it.".into(),
             detail: detail.into(),
+            ..ObjectFault::default()
         });
     dashboard.api.machines.send_modify(|state| state.object_faults = faults.to_vec());
     dashboard

@@ -6,7 +6,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_socket::format_size;
 use agent_socket::{AgentRequestError, call_agent};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -15,6 +14,7 @@ use data_disk::{
     MoveKind, MoveStep,
 };
 use serde_json::json;
+use sys::format_size;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 

@@ -6,10 +6,11 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary, format_size};
+use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use resources::values::time::format_human_duration;
+use sys::format_size;
 
 use crate::agent_request::post_to_agent;
 use crate::output::json::print_json;

@@ -6,6 +6,7 @@
 
 use resources::KindDescriptor;
 use resources::rules::quota::{self, ResourceList};
+use resources::rules::quota::{EXCEEDED_QUOTA_PREFIX, FAILED_QUOTA_PREFIX};
 use serde_json::Value;
 use store::{KvWrite, Precondition};
 
@@ -100,8 +101,11 @@ fn require_counted_resources(
     if missing_resources.is_empty() {
         return Ok(());
     }
-    let message =
-        format!("failed quota: {}: must specify {}", object_name(quota), missing_resources.join("; "));
+    let message = format!(
+        "{FAILED_QUOTA_PREFIX}: {}: must specify {}",
+        object_name(quota),
+        missing_resources.join("; ")
+    );
     Err(Status::forbidden(&kind.group, &kind.plural, object_name(new), &message))
 }
 
@@ -115,7 +119,9 @@ fn check_quota_limit(
 ) -> std::result::Result<(), AdmissionDenial> {
     let usage = count_quota_usage(storage, kind, quota, str_at(new, "/metadata/namespace"));
     match quota::exceeded_quota_message(hard, &usage, requested) {
-        Some(message) => Err(AdmissionDenial(format!("exceeded quota: {}, {message}", object_name(quota)))),
+        Some(message) => {
+            Err(AdmissionDenial(format!("{EXCEEDED_QUOTA_PREFIX}: {}, {message}", object_name(quota))))
+        }
         None => Ok(()),
     }
 }

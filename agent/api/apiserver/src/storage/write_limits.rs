@@ -110,7 +110,7 @@ impl WriteLimits {
             }
             WritePriority::Ordinary => (DiskSpace::Full, headroom_end.is_some()),
         };
-        // The store explains why a disk is stalled or not writable at all.
+        // A write to a stalled or unwritable disk passes here, because the store refuses it with a more exact error.
         if (refusing_disk..DiskSpace::Stalled).contains(&space.disk) {
             return Err(
                 "the disks of the voters are full. Reads and deletions still work: delete pods, volumes or \

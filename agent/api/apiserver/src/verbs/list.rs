@@ -10,7 +10,6 @@ use store::{Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn};
 
 use super::ResourceVerbs;
 use super::selection::SelectionPredicate;
-use crate::object;
 use crate::processing_budget::ProcessingBudget;
 use crate::request::{
     DECODED_SIZE_FACTOR, QueryParams, RequestAccount, RequestContext, ResourceTarget, ResourceVersionMatch,
@@ -159,7 +158,7 @@ impl ResourceVerbs {
         let continue_token =
             query.get("continue").map(|token| ContinueToken::decode(token, &prefix)).transpose()?;
         let exact_revision = validate_resource_version(kv, query, continue_token.is_some())?;
-        let now = object::unix_now();
+        let now = sys::unix_now();
         let started_at =
             continue_token.as_ref().filter(|token| token.revision > 0).map_or(now, |token| token.started_at);
         if now - started_at > CONTINUE_TOKEN_LIFETIME

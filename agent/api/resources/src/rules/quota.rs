@@ -12,6 +12,11 @@ use serde_json::Value;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
 use crate::values::quantity::ResourceQuantity;
 
+/// Begins the refusal of an object that needs more than a ResourceQuota has left. Events carry only this text.
+pub const EXCEEDED_QUOTA_PREFIX: &str = "exceeded quota";
+/// Begins the refusal of a pod that lacks a request or limit that a ResourceQuota counts.
+pub const FAILED_QUOTA_PREFIX: &str = "failed quota";
+
 /// Quantities by resource name, such as `pods`, `requests.cpu` or `count/deployments.apps`, as in upstream's
 /// `ResourceList`.
 pub type ResourceList = BTreeMap<String, ResourceQuantity>;

@@ -13,6 +13,9 @@ use serde_json::json;
 
 use crate::selectors::label_selector::Selector;
 
+/// Begins the error about a local volume without its directory. The status page finds it in the event `FailedMount`.
+pub const MISSING_DIRECTORY_PREFIX: &str = "the volume's directory";
+
 /// The storage class that every cluster has. It has the name of k3s' class.
 pub const LOCAL_PATH_CLASS: &str = "local-path";
 /// The provisioner of the class `local-path`. It has the name of k3s' provisioner, so that manifests for k3s

@@ -63,7 +63,8 @@ pub fn remove_inherited_causes(causes: &mut StatusCauses, owner_causes: &[Status
     }
     causes.retain(|cause| {
         let path = without_indices(&cause.field);
-        // A ReplicaSet has the template of its Deployment, and error paths in templates may lack `metadata`.
+        // The owner's paths are relative to its template. The same field begins with `spec.template.` in a ReplicaSet, and
+        // can begin with `metadata.` in a pod.
         let paths = ["", "spec.template.", "metadata."].map(|prefix| path.strip_prefix(prefix));
         !paths.into_iter().flatten().any(|path| template_fields.contains(&(path.to_owned(), &cause.message)))
     });

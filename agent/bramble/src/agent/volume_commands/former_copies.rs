@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, format_size};
+use agent_socket::ClaimName;
 use anyhow::{Context, Result, anyhow, ensure};
 use api_client::ResourceApi;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -13,6 +13,7 @@ use resources::rules::storage::{
     SELECTED_NODE_ANNOTATION, bound_volume_name, is_locally_provisioned, selected_node, storage_class_name,
 };
 use serde_json::json;
+use sys::format_size;
 use volume_rules::{NodeData, VolumeSurvey};
 
 use super::inventory::{SurveyQuery, is_former_copy, list_volumes, survey_nodes};

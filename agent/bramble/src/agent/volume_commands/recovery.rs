@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, describe_age, format_size};
+use agent_socket::{ClaimName, describe_age};
 use anyhow::{Context, Result, bail, ensure};
+use sys::format_size;
 use volume_rules::{
     LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, new_recovery,
 };
@@ -235,7 +236,7 @@ mod tests {
             text.lines().collect::<Vec<_>>(),
             [
                 "  kube-config volume recover home/db --from a    # directory, age unknown, size unknown",
-                "  kube-config volume recover home/db --from b    # directory, age unknown, 1 MiB",
+                "  kube-config volume recover home/db --from b    # directory, age unknown, 1.0 MiB",
                 "The list lacks the nodes that do not respond: c",
             ]
         );

@@ -8,6 +8,7 @@ use api_client::node::is_node_ready;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
+use machine_monitor::UpdateImpact;
 
 use super::record::{NodeUpdate, RunningUpdate};
 use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
@@ -101,11 +102,12 @@ pub(super) fn find_risk(
     if let Some(node) = nodes.iter().find(|node| !is_node_ready(node)) {
         return Some(format!("The node {} is not Ready.", node.name_any()));
     }
-    let is_new = |problem: &ListedProblem| {
-        earlier_problems.is_some_and(|ids| !ids.contains(&problem.id))
-            && !problem.reason().starts_with("Update")
+    let is_risk = |problem: &&ListedProblem| match problem.update_impact {
+        UpdateImpact::Blocks | UpdateImpact::BlocksAfterBackup | UpdateImpact::Unknown => true,
+        UpdateImpact::BlocksIfNew => earlier_problems.is_some_and(|ids| !ids.contains(&problem.id)),
+        UpdateImpact::Harmless => false,
     };
-    if let Some(problem) = list.problems.iter().find(|problem| is_risky(problem) || is_new(problem)) {
+    if let Some(problem) = list.problems.iter().find(is_risk) {
         let object = problem.objects.first().map_or("the cluster", String::as_str);
         return Some(format!("There was a problem with {object}: {}", problem.explanation));
     }
@@ -113,19 +115,6 @@ pub(super) fn find_risk(
         return Some(format!("The node {node} does not report its problems."));
     }
     (!list.is_complete).then(|| "The list of problems is incomplete.".to_owned())
-}
-
-/// Whether a reboot could lose a node, the majority or data. A broken application must not keep security fixes away.
-fn is_risky(problem: &ListedProblem) -> bool {
-    match problem.kind() {
-        _ if problem.reason().starts_with("Backup") => true,
-        "Node" => true,
-        // The reported faults of claims concern their copies.
-        "PersistentVolumeClaim" => problem.is_reported(),
-        // Only the leader's clock matters. The reported faults concern notifications and earlier updates.
-        "Cluster" => !problem.is_reported() && problem.reason() != "time-server",
-        _ => false,
-    }
 }
 
 /// Finds a node that has already left the version that it would get, also after a manual upgrade.

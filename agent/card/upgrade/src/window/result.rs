@@ -64,6 +64,7 @@ impl UpdateResult {
             explanation: self.message.clone(),
             next_step: next_step.to_owned(),
             detail: self.detail.clone(),
+            update_impact: machine_monitor::UpdateImpact::Harmless,
             ..ObjectFault::default()
         })
     }

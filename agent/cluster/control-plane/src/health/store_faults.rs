@@ -1,9 +1,10 @@
 //! Derives faults from the status of this node's replica.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use machine_monitor::{FaultImpact, NodeFault};
-use store::StoreStatus;
+use store::{DiskWriteFailure, StoreStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -25,7 +26,7 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
             "replica",
             halt.map(|text| NodeFault::with_log_remedy("replica", FaultImpact::Writes, text)),
         );
-        faults.set("disk", current.disk_error.as_deref().and_then(disk_fault));
+        faults.set("disk", current.disk_error.as_ref().and_then(disk_fault));
         let is_waiting =
             current.leading && current.last_index > current.committed && current.disk_error.is_none();
         if !is_waiting || waiting.is_none_or(|(committed, _)| committed != current.committed) {
@@ -49,15 +50,20 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
 }
 
 /// A full disk is reported by `store_space`.
-fn disk_fault(error: &str) -> Option<NodeFault> {
-    let message = format!("this node cannot write the cluster's state ({error})");
+fn disk_fault(error: &DiskWriteFailure) -> Option<NodeFault> {
+    let message = format!("this node cannot write the cluster's state ({})", error.message);
     let remedy = "look for errors of its card with `kube-config check`";
-    (!error.contains("No space left")).then(|| NodeFault::new("disk", FaultImpact::Writes, message, remedy))
+    (error.kind != ErrorKind::StorageFull)
+        .then(|| NodeFault::new("disk", FaultImpact::Writes, message, remedy))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn failure(kind: ErrorKind) -> Option<DiskWriteFailure> {
+        Some(DiskWriteFailure { kind, message: String::new() })
+    }
 
     #[tokio::test(start_paused = true)]
     async fn failed_and_hanging_writes_are_faults() {
@@ -74,7 +80,11 @@ mod tests {
         assert_eq!(faults_after(10, |status| status.committed = 1).await, [""; 0], "slow, but it advances");
         assert_eq!(faults_after(10, |status| status.last_index = 3).await, ["commit"]);
         assert_eq!(faults_after(60, |status| status.committed = 3).await, [""; 0]);
-        assert_eq!(faults_after(1, |status| status.disk_error = Some("I/O error".into())).await, ["disk"]);
+        assert_eq!(faults_after(1, |status| status.disk_error = failure(ErrorKind::Other)).await, ["disk"]);
+        assert_eq!(
+            faults_after(1, |status| status.disk_error = failure(ErrorKind::StorageFull)).await,
+            [""; 0]
+        );
         assert_eq!(faults_after(1, |status| status.disk_error = None).await, [""; 0]);
         assert_eq!(faults_after(1, |status| status.halt_reason = Some("too old".into())).await, ["replica"]);
     }

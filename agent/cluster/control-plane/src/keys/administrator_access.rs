@@ -9,13 +9,13 @@ use axum::body::Body;
 use cluster::key_sync::{KeySyncRequest, KeySyncResponse};
 use cluster::pki::{self, CertificateAndKey, MASTERS_GROUP};
 use http::Request;
+use sys::unix_now;
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
 use crate::keys::sync::{key_report, read_response};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
-use crate::state::join_tokens::current_unix_time;
 
 /// Creates administrators' clients on any node that may vote.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl AdministratorAccess {
         let administrator = match self.client.is_leading() {
             true => ClusterCas::load(&self.cluster_keys.kv)?
                 .signing_authority()?
-                .with_limited_lifetime(current_unix_time())
+                .with_limited_lifetime(unix_now())
                 .create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?,
             false => self.request_certificate(&credentials).await?,
         };

@@ -8,9 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::pki::{CertificateAndKey, CertificateAuthority, MASTERS_GROUP};
 use parking_lot::Mutex;
+use sys::unix_now;
 
 use crate::keys::ca_rotation::ClusterCas;
-use crate::state::join_tokens::current_unix_time;
 use crate::state::node_files::NodeFiles;
 
 /// Held while the kubeconfig on this node is written, so that a renewal does not undo another change.
@@ -40,7 +40,7 @@ pub fn write_administrator_kubeconfig(
     cas: &ClusterCas,
     api_address: SocketAddr,
 ) -> Result<()> {
-    let authority = cas.signing_authority()?.with_limited_lifetime(current_unix_time());
+    let authority = cas.signing_authority()?.with_limited_lifetime(unix_now());
     let kubeconfig =
         create_kubeconfig(cas, &authority, &[(DEFAULT_CONTEXT, &format!("https://{api_address}"))])?;
     let _write_guard = WRITE_LOCK.lock();

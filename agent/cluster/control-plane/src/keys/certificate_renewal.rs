@@ -75,7 +75,7 @@ pub fn find_expiry_fault(
              the leader and a writable disk for the renewal."
         ),
         detail: renewal_error.map(|error| format!("{error:#}")).unwrap_or_default(),
-        ..ObjectFault::new("Node", "", node, "CertificateNotRenewed")
+        ..ObjectFault::new("Node", "", node, "CertificateNotRenewed").blocking_updates()
     })
 }
 

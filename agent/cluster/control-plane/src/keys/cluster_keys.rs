@@ -13,12 +13,12 @@ use cluster::pki::MASTERS_GROUP;
 use cluster::storage_keys::{StorageKey, StorageKeyError};
 use resources::rules::floating_addresses::FloatingAddressSettings;
 use store::{Kv, KvWrite, Precondition, Txn};
+use sys::unix_now;
 use tokio::sync::Notify;
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::certificate_renewal::issue_node_certificates;
 use crate::state::encrypted_kv::EncryptedKv;
-use crate::state::join_tokens::current_unix_time;
 use crate::state::member_roster::MemberRoster;
 use crate::state::node_storage_keys::NodeStorageKeys;
 
@@ -79,7 +79,7 @@ impl ClusterKeys {
         self.check_storage_keys().context("the leader cannot decrypt the cluster's state")?;
         self.store_report(member, &request.report).await?;
         let cas = ClusterCas::load(&self.kv)?;
-        let authority = cas.signing_authority()?.with_limited_lifetime(current_unix_time());
+        let authority = cas.signing_authority()?.with_limited_lifetime(unix_now());
         let (members, cluster_address) = (self.roster.get(), self.cluster_address());
         let issue =
             |csr: String| issue_node_certificates(&authority, &members, member, cluster_address, &csr);
@@ -98,7 +98,7 @@ impl ClusterKeys {
             certificates: request.csr.map(issue).transpose()?,
             administrator: needs_administrator.then(issue_administrator).transpose()?,
             is_rotating,
-            old_ca_dropped_in: cas.seconds_until_drop(&rotating_members, current_unix_time()),
+            old_ca_dropped_in: cas.seconds_until_drop(&rotating_members, unix_now()),
             status: self.describe(&cas, &rotating_members),
         })
     }

@@ -10,13 +10,13 @@ use cluster::key_command::KeyCommand;
 use cluster::members::ClusterMember;
 use http::{Request, StatusCode};
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use sys::unix_now;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::peers::node_client::system_user;
-use crate::state::join_tokens::current_unix_time;
 use crate::state::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX};
 
 /// Longest wait until a majority of the voters has answered. They do several times each second.
@@ -50,12 +50,12 @@ pub async fn execute(
 async fn rotate_ca(keys: &ClusterKeys, finish: bool) -> Result<Vec<String>> {
     let cas = ClusterCas::load(&keys.kv)?;
     if finish {
-        cas.finish_soon(&keys.kv, current_unix_time()).await?;
+        cas.finish_soon(&keys.kv, unix_now()).await?;
         return Ok(lines_with_progress(
             "The old CA becomes invalid as soon as all nodes that are on have new certificates",
         ));
     }
-    cas.start_rotation(&keys.kv, current_unix_time()).await?;
+    cas.start_rotation(&keys.kv, unix_now()).await?;
     Ok(lines_with_progress(
         "All nodes get certificates from a new CA. The old CA stays valid for seven days: until then, write new kubeconfigs for other machines with kube-config kubeconfig --print",
     ))
@@ -88,7 +88,7 @@ async fn revoke_node(
     if had_keys {
         let writes = writes.into_iter().chain([keys.mark_keys_stolen(member.as_ref())?]).collect();
         let cas = ClusterCas::load(&keys.kv)?;
-        cas.start_rotation_after_theft(&keys.kv, current_unix_time(), writes).await?;
+        cas.start_rotation_after_theft(&keys.kv, unix_now(), writes).await?;
         keys.add_missing_storage_key().await?;
     } else {
         keys.kv

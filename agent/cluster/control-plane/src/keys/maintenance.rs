@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use sys::unix_now;
 
 use crate::health::node_health::NodeHealth;
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
-use crate::state::join_tokens::current_unix_time;
 
 /// How often the leader checks whether the next step is possible. This only reads the state in memory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ async fn advance_storage_keys(keys: &ClusterKeys) -> Result<()> {
 async fn advance_ca_rotation(keys: &ClusterKeys, node_health: &NodeHealth) -> Result<()> {
     let is_offline = |name: &str| node_health.healthy_or_unhealthy_for(name).1.is_some();
     let cas = ClusterCas::load(&keys.kv)?;
-    if cas.advance(&keys.kv, &keys.members(), is_offline, current_unix_time()).await? {
+    if cas.advance(&keys.kv, &keys.members(), is_offline, unix_now()).await? {
         keys.sync_now.notify_one();
     }
     Ok(())

@@ -15,10 +15,10 @@ use rustls::pki_types::DnsName;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use store::Kv;
+use sys::unix_now;
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::{ClusterKeys, KEY_REPORT_PREFIX, SETTINGS_NAMESPACE_KEY};
-use crate::state::join_tokens::current_unix_time;
 use crate::state::member_roster::CA_KEY;
 use crate::state::system_clock;
 
@@ -63,7 +63,7 @@ impl ServingCertificate {
             // the state of a rotation.
             let watches = [CA_KEY, KEY_REPORT_PREFIX, SETTINGS_NAMESPACE_KEY]
                 .map(|key| keys.kv.watch(key, keys.kv.revision()));
-            let now = current_unix_time();
+            let now = unix_now();
             let result = ClusterCas::load(&keys.kv)
                 .and_then(|cas| Ok(cas.serving_authority()?.with_limited_lifetime(now)))
                 .and_then(|ca| {

@@ -16,6 +16,7 @@ use machine_monitor::ObjectFaultRegistry;
 use serde::de::DeserializeOwned;
 use store::Store;
 use sys::Backoff;
+use sys::unix_now;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +25,6 @@ use crate::keys::certificate_renewal::{CertificateRequirements, find_expiry_faul
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
-use crate::state::join_tokens::current_unix_time;
 use crate::state::node_files::NodeFiles;
 
 /// Pause between two requests.
@@ -111,7 +111,7 @@ impl KeySync {
             expiry_reporter.set(find_expiry_fault(
                 &self.member.name,
                 &self.tls.credentials.borrow().certificates,
-                current_unix_time(),
+                unix_now(),
                 result.as_ref().err(),
             ));
             let pause = match result {
@@ -247,7 +247,7 @@ impl KeySync {
             addresses,
             trusted_cas: &credentials.trusted_cas,
             signing_ca,
-            now: current_unix_time(),
+            now: unix_now(),
             key_fingerprint: &self.member.key,
         }
     }
@@ -317,8 +317,11 @@ pub async fn read_response<T: DeserializeOwned>(response: Response<Body>) -> Res
 }
 
 /// Whether the leader's certificate was signed by a CA that this node does not trust.
-fn is_unknown_ca(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| cause.to_string().contains("UnknownIssuer"))
+pub(crate) fn is_unknown_ca(error: &anyhow::Error) -> bool {
+    // `io::Error::source` skips the error that it wraps.
+    let wrapped = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref());
+    let mut tls_errors = wrapped.filter_map(|cause| cause.downcast_ref::<rustls::Error>());
+    tls_errors.any(|error| *error == rustls::CertificateError::UnknownIssuer.into())
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use cluster::members::{ClusterMember, new_raft_id, newest_common_log_format};
 use cluster::pki::{CertificateSubject, MASTERS_GROUP};
 use http::{Method, Request, Response, StatusCode};
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use sys::unix_now;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -37,7 +38,7 @@ use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 use crate::peers::raft_status;
 use crate::recovery::incarnation::INCARNATION_HEADER;
 use crate::recovery::state_backup::StateExporter;
-use crate::state::join_tokens::{StoredJoinToken, current_unix_time};
+use crate::state::join_tokens::StoredJoinToken;
 use crate::state::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX, MemberRoster};
 use member_update::validate_member_addresses;
 
@@ -210,7 +211,7 @@ impl MembershipApi {
         let cas = ClusterCas::load(&*inner.kv).map_err(internal_error)?;
         let mut ca = cas.signing_authority().map_err(internal_error)?;
         if request.renews_certificates {
-            ca = ca.with_limited_lifetime(current_unix_time());
+            ca = ca.with_limited_lifetime(unix_now());
         } else if cas.is_rotating() {
             let text =
                 "this node's agent is too old to join while the cluster's CA is replaced: upgrade it first";
@@ -268,7 +269,7 @@ impl MembershipApi {
             members,
             settings: inner.settings.clone(),
             incarnation: inner.roster.incarnation(),
-            now: jiff::Timestamp::now().as_second(),
+            now: unix_now(),
         })
     }
 
@@ -459,7 +460,7 @@ impl MembershipApi {
             .ok_or_else(unknown_token_error)?;
         let stored_token: StoredJoinToken =
             serde_json::from_slice(&record.value).map_err(|e| internal_error(e.into()))?;
-        if stored_token.is_expired(current_unix_time()) {
+        if stored_token.is_expired(unix_now()) {
             let text = "this token has expired; kube-config token on the leader prints a new one";
             return Err((StatusCode::FORBIDDEN, text.into()));
         }

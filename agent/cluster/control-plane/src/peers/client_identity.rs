@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 use cluster::pki::{self, CertificateSubject};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
+use sys::unix_now;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::state::join_tokens::current_unix_time;
 use crate::state::member_roster::MemberRoster;
 
 /// A client's certificate that the cluster's CA has signed.
@@ -63,7 +63,7 @@ pub async fn accept_tls<S: AsyncRead + AsyncWrite + Unpin>(
         return Ok((stream, None));
     };
     let (subject, expiry) = (CertificateSubject::from_certificate(der)?, pki::certificate_expiry(der)?);
-    let has_expired = expiry <= current_unix_time();
+    let has_expired = expiry <= unix_now();
     let certificate = ClientCertificate { der: der.clone().into_owned(), subject, expiry, has_expired };
     Ok((stream, Some(certificate)))
 }

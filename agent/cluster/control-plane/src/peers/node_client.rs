@@ -417,6 +417,21 @@ mod tests {
         assert_eq!(client.failed_connects.load(Ordering::SeqCst), 1);
     }
 
+    #[tokio::test]
+    async fn leader_with_an_unknown_ca_is_recognized() {
+        let (leader, mut client) = new_leader_and_client().await;
+        let other = CertificateAuthority::create("other").unwrap();
+        let identity = other.create_client_certificate("user", &[]).unwrap();
+        let tls = pki::tls_client_config(&other.certificate_and_key().certificate, &identity, &[b"h2"]);
+        client.tls = watch::channel(tls.unwrap()).1;
+        let request = start_post(&client).await;
+        let mut stream = leader.read_preface().await;
+        stream.write_all(&[STREAM_ACCEPTED]).await.unwrap();
+        assert!(leader.tls.accept(stream).await.is_err());
+        let error = anyhow::anyhow!(request.await.unwrap().unwrap_err());
+        assert!(crate::keys::sync::is_unknown_ca(&error), "{error:#}");
+    }
+
     /// After a network partition, a connection can be open here and closed at the other end. Watches are
     /// mostly idle, so only the pings detect this.
     #[tokio::test]

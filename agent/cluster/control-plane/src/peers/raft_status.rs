@@ -46,7 +46,7 @@ pub fn to_named_status(status: &StoreStatus, roster: &MemberRoster, own_name: &s
         this_node: own_name.to_owned(),
         this_role: format!("{:?}", status.role).to_lowercase(),
         // Both errors mean for the user that this node's copy of the state is no longer updated.
-        disk_error: status.halt_reason.clone().or_else(|| status.disk_error.clone()),
+        disk_error: status.halt_reason.clone().or_else(|| Some(status.disk_error.clone()?.message)),
     }
 }
 

@@ -69,7 +69,7 @@ pub fn install_backup(
     };
     let known_incarnation = files.load_state().ok().flatten().map_or(0, |state| state.incarnation);
     let known_incarnation = known_incarnation.max(backup.manifest.incarnation);
-    let now = jiff::Timestamp::now().as_second();
+    let now = sys::unix_now();
     let incarnation = next_incarnation(known_incarnation, backup.manifest.created, now);
     let revision = first_revision(incarnation, snapshot.revision);
     let restored_snapshot = restore_records(snapshot, &member, &node.replaced_nodes, revision)?;

@@ -114,7 +114,7 @@ pub fn assemble_backup(
     let state = verify_state(&snapshot, keys).context("a backup of this node could not be restored")?;
     let manifest = Manifest {
         format: BACKUP_FORMAT,
-        created: jiff::Timestamp::now().as_second(),
+        created: sys::unix_now(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: state.cluster_id,
         revision: snapshot.revision,

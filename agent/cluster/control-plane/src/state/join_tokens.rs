@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cluster::join::JoinToken;
 use serde::{Deserialize, Serialize};
 use store::{Kv, KvWrite, Precondition, Txn};
+use sys::unix_now;
 
 use crate::state::member_roster::JOIN_TOKEN_KEY_PREFIX;
 
@@ -27,11 +28,6 @@ impl StoredJoinToken {
     }
 }
 
-/// Seconds since the epoch.
-pub fn current_unix_time() -> i64 {
-    jiff::Timestamp::now().as_second()
-}
-
 /// The write that stores a join token. `expires` is in seconds since the epoch.
 pub fn join_token_write(token: &JoinToken, expires: Option<i64>) -> Result<KvWrite> {
     let stored_token = StoredJoinToken { token: token.clone(), expires };
@@ -45,7 +41,7 @@ pub fn join_token_write(token: &JoinToken, expires: Option<i64>) -> Result<KvWri
 
 /// Stores a new join token and deletes expired ones.
 pub async fn create_join_token(kv: &dyn Kv, lifetime: Duration) -> Result<JoinToken> {
-    let (token, now) = (JoinToken::generate(), current_unix_time());
+    let (token, now) = (JoinToken::generate(), unix_now());
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX);
     let expired_tokens = kv.list(JOIN_TOKEN_KEY_PREFIX, None, 0).records.into_iter().filter(|record| {
         serde_json::from_slice::<StoredJoinToken>(&record.value).is_ok_and(|token| token.is_expired(now))
@@ -74,12 +70,12 @@ mod tests {
             let record = kv.get(&format!("{JOIN_TOKEN_KEY_PREFIX}{id}"));
             record.map(|r| serde_json::from_slice::<StoredJoinToken>(&r.value).unwrap())
         };
-        assert!(stored_token(&old_token.id).unwrap().is_expired(current_unix_time()));
+        assert!(stored_token(&old_token.id).unwrap().is_expired(unix_now()));
         let new_token = create_join_token(&kv, Duration::from_secs(60)).await.unwrap();
         assert!(stored_token(&old_token.id).is_none(), "creating a token deletes expired ones");
         assert!(
-            !stored_token(&new_token.id).unwrap().is_expired(current_unix_time())
-                && stored_token(&new_token.id).unwrap().is_expired(current_unix_time() + 61)
+            !stored_token(&new_token.id).unwrap().is_expired(unix_now())
+                && stored_token(&new_token.id).unwrap().is_expired(unix_now() + 61)
         );
         assert!(!stored_token(BAKED_TOKEN_ID).unwrap().is_expired(i64::MAX));
     }

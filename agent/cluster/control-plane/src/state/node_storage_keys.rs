@@ -5,8 +5,8 @@ use std::sync::Arc;
 use anyhow::Result;
 use cluster::storage_keys::{StorageKey, StorageKeys};
 use parking_lot::{Mutex, RwLock};
+use sys::unix_now;
 
-use crate::state::join_tokens::current_unix_time;
 use crate::state::node_files::NodeFiles;
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl NodeStorageKeys {
 
     /// Adds a random key and returns its id. Like [`Self::merge`], this waits for the disk.
     pub fn add_random(&self) -> Result<String> {
-        self.update(|keys| keys.add_random(current_unix_time()))?;
+        self.update(|keys| keys.add_random(unix_now()))?;
         Ok(self.get().newest().map(|key| key.id.clone()).unwrap_or_default())
     }
 

@@ -18,7 +18,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Sets the system clock to the control plane's time (seconds since the epoch) if this machine's clock is
 /// slow.
 pub fn set_clock_if_behind(control_plane_time: i64) {
-    let own_time = jiff::Timestamp::now().as_second();
+    let own_time = sys::unix_now();
     let Some(seconds) = choose_time(own_time, control_plane_time, Path::new(TIMESYNC_FLAG_FILE).exists())
     else {
         return;
@@ -36,7 +36,7 @@ pub fn set_clock_if_behind(control_plane_time: i64) {
 /// Waits until the system clock shows this time (seconds since the epoch). The clock may be set in the
 /// meantime.
 pub async fn sleep_until(time: i64) {
-    while let Ok(remaining) = u64::try_from(time.saturating_sub(jiff::Timestamp::now().as_second()))
+    while let Ok(remaining) = u64::try_from(time.saturating_sub(sys::unix_now()))
         && remaining > 0
     {
         tokio::time::sleep(Duration::from_secs(remaining).min(CLOCK_CHECK_INTERVAL)).await;

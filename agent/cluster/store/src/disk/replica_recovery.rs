@@ -115,7 +115,8 @@ fn replay_as_only_voter(
     Ok(Some(replay_log(id, state)?).filter(|(_, status)| status.leading))
 }
 
-/// Applies the committed entries in memory. The only voter also commits the others.
+/// Applies the committed entries in memory. If this node is the only voter, it also commits and applies the rest of
+/// its log.
 fn replay_log(id: u64, state: PersistedState) -> Result<(KeyspaceSnapshot, StoreStatus), StoreOpenError> {
     let limits = WatchLimits { history_events: 0, max_bytes: 0, max_unread_events: 0 };
     let keyspace = Keyspace::new(0, limits);

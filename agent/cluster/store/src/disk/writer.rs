@@ -24,6 +24,7 @@ use crate::replication::thread_messages::{RaftCommand, WriterReport, WriterTask}
 use crate::replication::thread_priority::{
     prioritize_current_thread, prioritize_io_of_current_thread, reset_priority_of_current_thread,
 };
+use crate::status::DiskWriteFailure;
 use crate::wire::StoreSnapshot;
 
 /// Pause between attempts to write to a failing disk.
@@ -230,7 +231,10 @@ impl DiskWriter {
             if !std::mem::replace(&mut self.is_disk_failing, true) {
                 tracing::warn!(%error, "cannot write to disk, trying again");
             }
-            self.send_report(WriterReport::DiskError(Some(error.to_string())));
+            self.send_report(WriterReport::DiskError(Some(DiskWriteFailure {
+                kind: error.kind(),
+                message: error.to_string(),
+            })));
         } else if self.is_disk_failing {
             tracing::info!("disk is writable again");
             self.is_disk_failing = false;

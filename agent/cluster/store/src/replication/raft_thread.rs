@@ -85,7 +85,7 @@ pub(crate) struct PendingRequests {
 
 #[derive(Default)]
 pub(crate) struct DiskHealth {
-    error: Option<String>,
+    error: Option<crate::status::DiskWriteFailure>,
     /// Number of the newest job that was sent to the writer.
     last_submitted: u64,
     /// Number of the newest job that the writer has finished.
@@ -265,7 +265,7 @@ impl RaftThread {
             WriterReport::FilesDamaged => self.core.rewrite_files(),
             WriterReport::DiskError(error) => {
                 if let Some(error) = error.clone().filter(|_| self.core.commits_alone()) {
-                    self.core.fail_pending_proposals(&CommitError::Disk(error));
+                    self.core.fail_pending_proposals(&CommitError::Disk(error.message));
                 }
                 self.disk_health.error = error;
             }

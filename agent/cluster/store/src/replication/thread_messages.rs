@@ -54,5 +54,5 @@ pub(crate) enum WriterReport {
     /// The files on disk are damaged, while the state in memory is complete.
     FilesDamaged,
     /// The error of a failed write, or `None` when writes succeed again.
-    DiskError(Option<String>),
+    DiskError(Option<crate::status::DiskWriteFailure>),
 }

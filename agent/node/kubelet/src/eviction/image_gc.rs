@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use runtime::Image;
+use sys::format_size;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::eviction::FileSystemStats;
 use crate::eviction::image_usage::find_pods_by_image;
 use crate::node::local_node::LocalNode;
-use crate::node::machine_info::format_mebibytes;
 
 const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -68,7 +68,7 @@ pub(crate) async fn remove_unused_images(node: &LocalNode, is_space_needed: impl
         }
     }
     if removed_images > 0 {
-        let freed = format_mebibytes(freed_bytes);
+        let freed = format_size(freed_bytes);
         tracing::info!(images = removed_images, freed, "removed unused images to free disk space");
     }
 }

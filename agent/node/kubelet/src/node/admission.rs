@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ResourceApi;
+use api_client::pod::POD_REJECTION_PREFIX;
 use api_client::pod::is_pod_finished;
 use api_client::taints::{MEMORY_PRESSURE_TAINT, NO_SCHEDULE, is_taint_tolerated, pod_tolerations};
 use k8s_openapi::api::core::v1::{self, Pod, Taint};
@@ -131,7 +132,7 @@ impl LocalNode {
 }
 
 fn new_rejection(reason: &'static str, message: &str) -> PodFailure {
-    let message = format!("Pod was rejected: {message}");
+    let message = format!("{POD_REJECTION_PREFIX}{message}");
     PodFailure { reason: reason.into(), message, ..PodFailure::default() }
 }
 
@@ -171,7 +172,7 @@ fn rejection_from_admission_failure(failure: &AdmissionFailure) -> PodFailure {
         AdmissionFailure::InsufficientResource { resource, requested, used, capacity } => PodFailure {
             reason: format!("OutOf{resource}").into(),
             message: format!(
-                "Pod was rejected: Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
+                "{POD_REJECTION_PREFIX}Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
                  capacity: {capacity}"
             ),
             ..PodFailure::default()

@@ -52,8 +52,3 @@ impl MachineInfo {
         self.huge_pages.iter().map(|pages| pages.page_bytes * pages.count).sum()
     }
 }
-
-/// Formats an amount of memory or disk space for logs.
-pub fn format_mebibytes(bytes: u64) -> String {
-    format!("{}MiB", bytes >> 20)
-}

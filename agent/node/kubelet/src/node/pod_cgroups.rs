@@ -9,13 +9,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::{LinuxContainerResources, RuntimeError};
+use sys::format_size;
 use tokio_util::sync::CancellationToken;
 
 use crate::container::resource_limits::{
     self, BEST_EFFORT_CGROUP, BURSTABLE_CGROUP, MIN_CPU_SHARES, PODS_CGROUP,
 };
 use crate::node::local_node::LocalNode;
-use crate::node::machine_info::{MachineInfo, format_mebibytes};
+use crate::node::machine_info::MachineInfo;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -25,7 +26,7 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
     let machine = MachineInfo::read_without_blocking(&node.config).await;
     let allocatable = node.config.node_allocatable(&machine);
     if allocatable.ignores_reserved_memory {
-        let memory = format_mebibytes(machine.memory_bytes);
+        let memory = format_size(machine.memory_bytes);
         tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
     }
     let limits = allocatable.pods_cgroup_settings(node.config.pod_swap);

@@ -101,7 +101,7 @@ impl CopyFault<'_> {
             Self::Failed(error) | Self::Unconfirmed(error) => format_error_chain(*error),
             _ => String::new(),
         };
-        let fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, reason);
+        let fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, reason).blocking_updates();
         Some(ObjectFault { explanation, next_step, detail, ..fault })
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct HealthRecord {
     pub damaged_ids: Vec<u64>,
 }
 
-/// Returns the seconds since 1970. The precise clock can be ahead of the ctime of a file that is changed later.
+/// Returns the seconds since 1970 by the clock of file times. [`sys::unix_now`] can be ahead of the ctime of a file that is changed later.
 pub fn now_seconds() -> u64 {
     rustix::time::clock_gettime(ClockId::RealtimeCoarse).tv_sec.try_into().unwrap_or_default()
 }

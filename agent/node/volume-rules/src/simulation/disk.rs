@@ -146,7 +146,7 @@ pub(super) enum NodeError {
 
 pub(super) struct SimulatedStorage<'a> {
     pub disk: RefCell<&'a mut VolumeDisk>,
-    /// The power fails before the write that finds zero here.
+    /// The number of writes that succeed before the power fails. `None` if the power does not fail.
     pub remaining_writes: &'a Cell<Option<u32>>,
     pub last_id: &'a Cell<u64>,
     pub is_full: bool,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, AutoRestoreRequest, BackupRetention,
-    BackupSnapshot, call_agent, format_size,
+    BackupSnapshot, call_agent,
 };
 use anyhow::{Context, Result};
 use auto_backup::format_local_time;
@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use sys::format_size;
 
 use super::target::{SSH_KEY_PATH, describe_target, read_recovery_key};
 use crate::agent_request::{AgentCommandError, post_to_agent};

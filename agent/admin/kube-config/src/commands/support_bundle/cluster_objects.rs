@@ -49,7 +49,7 @@ async fn list_summaries(kubeconfig: &Path, list: &ObjectList) -> Result<Value> {
     if !kubeconfig.exists() {
         bail!("this node has no kubeconfig, which `kube-config kubeconfig` writes on voters");
     }
-    let client = upgrade::client_from_kubeconfig(kubeconfig)?;
+    let client = api_client::client_from_kubeconfig(kubeconfig)?;
     let request = Request::get(list.path).body(Vec::new())?;
     let response: Value =
         timeout(REQUEST_TIMEOUT, client.request(request)).await.context("the API does not answer")??;

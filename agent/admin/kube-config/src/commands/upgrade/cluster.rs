@@ -16,7 +16,7 @@ use crate::kubectl::NODE_KUBECONFIG;
 const INSTALLATION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run_and_record(cluster_upgrade: ClusterUpgrade) -> Result<()> {
-    let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
+    let client = api_client::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
     let recorder = ClusterUpgradeRecorder::start(Path::new("/"))?;
     // With a handler, the signal of a closed terminal does not end the process.
     let _hangups = signal(SignalKind::hangup())?;

@@ -93,7 +93,7 @@ fn describe_last_node(
 }
 
 async fn read_progress(pending: &PendingUpgrade) -> Result<Option<UpgradeProgress>> {
-    let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
+    let client = api_client::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
     let result = tokio::time::timeout(API_TIMEOUT, pending.read_progress(&client)).await;
     Ok(result.ok().context("the API does not answer")??)
 }

@@ -23,7 +23,7 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, json: bool) -> R
         window.is_some() || args.index.is_none(),
         "--index needs the time of a window, such as 'sun 03:00'"
     );
-    let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
+    let client = api_client::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
     let mut record = UpdateWindowRecord::read(&client).await?;
     if let Some(window) = window {
         let stored_index = record.settings.as_ref().and_then(|settings| settings.index.clone());

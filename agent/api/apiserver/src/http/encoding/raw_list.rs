@@ -11,6 +11,7 @@ use resources::encoding::{protobuf, yaml};
 use resources::table::{IncludeObject, META_API_VERSION, RowEncoder};
 use serde_json::Value;
 use store::KvRecord;
+use sys::unix_now;
 
 use crate::http::encoding::body_chunks::{GzipChunks, body_from_chunks};
 use crate::http::encoding::response_format::{
@@ -18,7 +19,7 @@ use crate::http::encoding::response_format::{
     set_gzip_headers,
 };
 use crate::http::encoding::unread_responses::end_when_unread;
-use crate::object::{str_at, unix_now};
+use crate::object::str_at;
 use crate::processing_budget::{MAX_BYTES_WITHOUT_YIELD, ProcessingBudget};
 use crate::status::{Result, Status};
 use crate::storage::{

@@ -11,9 +11,10 @@ use resources::encoding::protobuf;
 use resources::table::{IncludeObject, META_API_VERSION, build_table, to_partial_object_metadata};
 use serde_json::{Value, json};
 use store::{KvRecord, Revision};
+use sys::unix_now;
 
 use super::field_order::OrderedJson;
-use crate::object::{self, unix_now};
+use crate::object::{self};
 use crate::request::QueryParams;
 use crate::status::{Result, Status};
 use crate::storage::{

@@ -115,7 +115,8 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
 /// The volume's node reports the faults of copies, but does not see the settings of the claim.
 fn describe_invalid_settings(claim: &PersistentVolumeClaim, detail: String) -> ObjectFault {
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
-    let fault = ObjectFault::new("PersistentVolumeClaim", &namespace, &name, "InvalidCopySettings");
+    let fault = ObjectFault::new("PersistentVolumeClaim", &namespace, &name, "InvalidCopySettings")
+        .blocking_updates();
     ObjectFault {
         explanation: format!(
             "The settings for copies of the volume {namespace}/{name} have a mistake, and are not applied."

@@ -98,7 +98,8 @@ pub(crate) fn pod_termination(p: &Pod) -> Option<PodTermination<'_>> {
 /// rejected as well.
 fn is_rejected_by_node(p: &Pod) -> bool {
     let message = p.status.as_ref().and_then(|status| status.message.as_deref());
-    pod::pod_phase(p) == "Failed" && message.is_some_and(|text| text.starts_with("Pod was rejected: "))
+    pod::pod_phase(p) == "Failed"
+        && message.is_some_and(|text| text.starts_with(api_client::pod::POD_REJECTION_PREFIX))
 }
 
 /// Returns how long the owner still has to wait before it replaces rejected pods.

@@ -91,7 +91,7 @@ impl<'a> WorkloadTest<'a> {
         ensure!(info.role != "none", "this node is in no cluster: `kube-config enable-master` creates one");
         let kubeconfig = settings.data_dir.join("kubeconfig");
         let api = if kubeconfig.exists() {
-            upgrade::client_from_kubeconfig(&kubeconfig)?
+            api_client::client_from_kubeconfig(&kubeconfig)?
         } else {
             client_with_temporary_kubeconfig(socket).await.context("only a voter can create pods")?
         };
@@ -228,7 +228,7 @@ async fn client_with_temporary_kubeconfig(socket: &Path) -> Result<ApiClient> {
     let mut file =
         std::fs::File::from(rustix::fs::memfd_create("kubeconfig", rustix::fs::MemfdFlags::CLOEXEC)?);
     file.write_all(text.as_str().unwrap_or_default().as_bytes())?;
-    Ok(upgrade::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
+    Ok(api_client::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
 }
 
 /// Uses a hash, because the name of a node can have dots and be as long as that of a namespace.

@@ -1,7 +1,7 @@
 //! Creates an API client from the node's kubeconfig. The agent writes that file, but users may change it with
 //! `kubectl config`.
 //!
-//! The file is parsed here because the agent does not contain the client of the crate `kube` (see `api_client`).
+//! The file is parsed here because the agent does not contain the client of the crate `kube`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::ApiClient;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -30,6 +29,8 @@ use serde_json::Value;
 use tls_trust::{TrustError, TrustedCertificates, client_config_builder, load_certified_key};
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
+
+use crate::client::ApiClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node answers 503 while the cluster has no leader. Such requests are repeated until this timeout.
@@ -260,7 +261,6 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use api_client::{ApiError, ResourceApi};
     use hyper::service::service_fn;
     use hyper_util::rt::TokioIo;
     use k8s_openapi::api::core::v1::Node;
@@ -272,6 +272,7 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
+    use crate::{ApiError, ResourceApi};
 
     /// A certificate authority that signs certificates for a server and a client.
     struct TestCertificateAuthority {
