@@ -152,11 +152,11 @@ fn check_signals_without_agent(cluster: &TestCluster) {
     };
     let initial_pid = init_pid(cluster);
     cluster.run_node_actions(2, "--kill-agent --restart-agent");
-    cluster.wait_for_agent(2, "is a worker", |info| info.role == "worker");
+    cluster.wait_for_agent(2, "is a worker", |info| info.role == agent_socket::AgentRole::Worker);
     assert_eq!(init_pid(cluster), initial_pid, "the node was restarted with its agent");
     cluster.run_node_actions(2, "--kill-agent --stop --start");
     assert_ne!(init_pid(cluster), initial_pid);
-    cluster.wait_for_agent(2, "is a worker", |info| info.role == "worker");
+    cluster.wait_for_agent(2, "is a worker", |info| info.role == agent_socket::AgentRole::Worker);
 }
 
 /// If node 1 fails, clients on the host reach another node, and their connections to node 1 end.

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use agent_socket::{AGENT_SOCKET, AgentInfo, ServiceListener, call_agent, request_agent_info};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use agent_socket::{
+    AGENT_SOCKET, AgentCommand, AgentInfo, ServiceListener, ServiceQuery, call_agent, request_agent_info,
+};
 
 use crate::cluster::TestCluster;
 
@@ -16,16 +16,9 @@ impl TestCluster {
         Ok(format!("/proc/{}/root{AGENT_SOCKET}", pid.trim()).into())
     }
 
-    /// Executes a command of a node's agent, such as `/volumes`. Fails while the agent does not run.
-    pub fn call_agent<T: DeserializeOwned>(
-        &self,
-        node: usize,
-        path: &'static str,
-        body: &impl Serialize,
-    ) -> Result<T, String> {
-        let result =
-            self.connections.run_request(call_agent(&self.agent_socket(node)?, path, body, |_| {}))?;
-        Ok(serde_json::from_value(result).expect("the agent's result has the expected type"))
+    /// Executes a command of a node's agent. Fails while the agent does not run.
+    pub fn call_agent<C: AgentCommand>(&self, node: usize, command: &C) -> Result<C::Response, String> {
+        self.connections.run_request(call_agent(&self.agent_socket(node)?, command, |_| {}))
     }
 
     /// What `kube-config info` prints. Fails while the agent does not run.
@@ -49,7 +42,7 @@ impl TestCluster {
 
     #[track_caller]
     pub fn wait_for_agent_without_role(&self, node: usize) {
-        self.wait_for_agent(node, "is in no cluster", |info| info.role == "none");
+        self.wait_for_agent(node, "is in no cluster", |info| !info.role.is_in_cluster());
     }
 
     /// Waits until a node runs in a cluster and reports no problem. The Node object cannot show that after a restart,
@@ -69,7 +62,7 @@ impl TestCluster {
 
     /// The listeners of a service on a node. Fails while the agent starts.
     pub fn service_listeners(&self, node: usize, service: &str) -> Result<Vec<ServiceListener>, String> {
-        let mut listeners: Vec<ServiceListener> = self.call_agent(node, "/services", &())?;
+        let mut listeners: Vec<ServiceListener> = self.call_agent(node, &ServiceQuery)?;
         listeners.retain(|listener| listener.name == service && listener.namespace == self.namespace());
         Ok(listeners)
     }

@@ -14,7 +14,7 @@ impl TestCluster {
     pub fn wait_until_node_caught_up(&self, node: usize) {
         let request = CatchUpRequest { timeout_seconds: REPORT_TIMEOUT_SECONDS };
         self.wait_until_ok(&format!("node {node} has caught up"), |cluster| {
-            let report: CatchUpReport = cluster.call_agent(node, "/catch-up", &request)?;
+            let report: CatchUpReport = cluster.call_agent(node, &request)?;
             report.describe_parts_behind().map_or(Ok(()), Err)
         });
     }

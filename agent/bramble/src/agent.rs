@@ -1,44 +1,43 @@
 //! The agent of a node. It runs the node's services while the node is in a cluster, and executes the commands
 //! of `kube-config`.
 
-mod addon_commands;
 mod address_commands;
 pub(crate) mod admin_socket;
 mod backup_commands;
 mod data_gate;
 mod disable_node;
-mod image_commands;
 mod node_info;
 mod node_shutdown;
 mod notify_commands;
 pub(crate) mod runner;
 mod service_commands;
-mod volume_commands;
+mod volume_access;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use agent_socket::{EnableMasterRequest, EnableWorkerRequest, ProgressReporter, command_as_root};
+use agent_socket::{
+    CommandError, CommandErrorCode, EnableMasterRequest, EnableWorkerRequest, KubeconfigRequest,
+    ProgressReporter, command_as_root,
+};
 use anyhow::{Context, Result, bail, ensure};
 use bramble_control_plane::ClusterBootstrap;
+use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::leader::added_ipv6_ranges::add_configured_ipv6_ranges;
 use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
 use bramble_control_plane::peers::join_client::JoinClient;
 use bramble_control_plane::recovery::damaged_replica;
-use bramble_control_plane::state::join_tokens;
 use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
-use cluster::key_command::KeyCommand;
 use cluster::pki::{self, CertificateAndKey};
 use machine_monitor::NodeFault;
 use parking_lot::RwLock;
 use runtime::{ContainerRuntime, LibcontainerRuntime};
-use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
@@ -49,9 +48,6 @@ use crate::ports::listeners::NodeListeners;
 
 /// Where Helm and other clients look for a kubeconfig if root runs them.
 const ROOT_KUBECONFIG: &str = "/root/.kube/config";
-
-/// How long a join token is valid. This is kubeadm's default.
-const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Pause between two attempts to start the services of a node.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -96,6 +92,24 @@ impl NodeAgent {
 
     fn running_node(&self) -> Option<Arc<RunningNode>> {
         self.status.read().running_node.clone()
+    }
+
+    fn require_running_node(&self) -> Result<Arc<RunningNode>, CommandError> {
+        let message = "this node is not running in a cluster: see `kube-config info`";
+        self.running_node().ok_or_else(|| CommandErrorCode::NodeNotRunning.with_message(message))
+    }
+
+    fn administrator_access(&self) -> Result<AdministratorAccess> {
+        Ok(self.require_running_node()?.control_plane.administrator_access())
+    }
+
+    fn backups(&self) -> Result<Arc<auto_backup::BackupService>> {
+        Ok(self.require_running_node()?.backups.clone())
+    }
+
+    fn images(&self) -> kubelet::NodeImages<'_> {
+        let list_pods = Box::new(|| self.running_node().map(|node| node.kubelet.pods()).unwrap_or_default());
+        kubelet::NodeImages { runtime: &self.runtime, list_pods }
     }
 
     fn replace_status(&self, status: AgentStatus) -> AgentStatus {
@@ -318,7 +332,7 @@ impl NodeAgent {
         &self,
         options: EnableMasterRequest,
         progress: &ProgressReporter,
-    ) -> Result<Value> {
+    ) -> Result<String> {
         if options.from_copy {
             return self.enable_master_from_copy(progress).await;
         }
@@ -365,7 +379,7 @@ impl NodeAgent {
         }
         let mut line = format!("On the other nodes: kube-config enable-worker {address}");
         if self.config.baked_join_token()?.is_none() {
-            let token = join_tokens::create_join_token(running_node.kv(), JOIN_TOKEN_LIFETIME).await;
+            let token = running_node.control_plane.administrator_access().create_join_token().await;
             let token = token.context(
                 "the cluster was created, but without a join token: create one with kube-config token",
             )?;
@@ -373,7 +387,7 @@ impl NodeAgent {
                 "{line} --token {token}\n(the token is valid for 24 hours; kube-config token prints a new one)"
             );
         }
-        Ok(json!(line))
+        Ok(line)
     }
 
     /// The settings of a new cluster. The address ranges do not overlap the networks of this node.
@@ -436,7 +450,7 @@ impl NodeAgent {
         &self,
         options: EnableWorkerRequest,
         progress: &ProgressReporter,
-    ) -> Result<Value> {
+    ) -> Result<String> {
         let _change = self.change_lock.lock().await;
         // A node with a damaged identity joins again, and keeps its pods.
         let is_rejoining = self.running_node().is_none() && self.files.verify_identity().is_err();
@@ -498,7 +512,7 @@ impl NodeAgent {
         };
         progress.report(format!("{} ({address}) is a member of the cluster", node.state.member.name));
         self.set_running(node).log_with_leader("joined cluster", started_at.elapsed());
-        Ok(json!("Kubernetes worker services enabled"))
+        Ok("Kubernetes worker services enabled".to_owned())
     }
 
     async fn finish_join(
@@ -542,29 +556,14 @@ impl NodeAgent {
         status.start_error.clone().unwrap_or_else(|| "this node is still starting".into())
     }
 
-    /// Executes `kube-config load`.
-    pub async fn load_images(&self, path: &Path) -> Result<Value> {
-        let images = self.runtime.load_image_archive(path).await?;
-        let lines = images.iter().flat_map(|image| {
-            let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags };
-            names.iter().map(|name| format!("Loaded image: {name}"))
-        });
-        Ok(lines.collect())
-    }
-
-    /// Executes `kube-config token`.
-    pub async fn create_join_token(&self) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
-        ensure!(
-            node.store.status().borrow().leading,
-            "tokens can only be created on the leader: kube-config info shows which node leads"
-        );
-        Ok(json!(join_tokens::create_join_token(node.kv(), JOIN_TOKEN_LIFETIME).await?.to_string()))
-    }
-
-    /// Executes `kube-config rotate-keys`, `rotate-ca` and `revoke-node`.
-    pub async fn run_key_command(&self, command: KeyCommand) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
-        Ok(json!(node.control_plane.run_key_command(command).await?))
+    /// Executes `kube-config kubeconfig`.
+    pub async fn create_kubeconfig(&self, request: KubeconfigRequest) -> Result<String> {
+        let node = self.require_running_node()?;
+        let (access, port) = (node.control_plane.administrator_access(), self.config.api_port);
+        if request.print {
+            return access.create_kubeconfig(SocketAddr::new(node.state.address()?, port)).await;
+        }
+        access.write_kubeconfig(&self.files, port).await?;
+        Ok(format!("kubeconfig: {}", self.files.kubeconfig_path().display()))
     }
 }

@@ -133,7 +133,7 @@ fn first_request_after_catching_up_sees_each_change() {
     cluster.run(1, &format!("kill -STOP {ingress_process}"));
     apply_manifest(&cluster, &INGRESS.replace("HOST", "second.test"));
     let report: CatchUpReport = cluster.wait_until_ok("a report of the agent", |cluster| {
-        cluster.call_agent(1, "/catch-up", &CatchUpRequest { timeout_seconds: 1 })
+        cluster.call_agent(1, &CatchUpRequest { timeout_seconds: 1 })
     });
     assert!(matches!(report.parts["ingress"], PartProgress::Behind(_)), "{report:?}");
     cluster.run(1, &format!("kill -CONT {ingress_process}"));

@@ -86,8 +86,7 @@ fn wait_for_holder(cluster: &TestCluster, address: &str, former_holder: Option<u
 /// Waits until a node knows that `holder`, or else any node, holds an address. Returns the holder's number.
 fn wait_for_known_holder(cluster: &TestCluster, node: usize, address: &str, holder: Option<usize>) -> usize {
     cluster.wait_until_ok(&format!("node {node} knows the holder {holder:?} of {address}"), |cluster| {
-        let list: FloatingAddressList =
-            cluster.call_agent(node, "/floating-addresses", &FloatingAddressRequest::List)?;
+        let list: FloatingAddressList = cluster.call_agent(node, &FloatingAddressRequest::List)?;
         let mut entries = list.cluster_address.iter().chain(&list.load_balancers);
         let name = entries
             .find(|entry| entry.address.to_string() == address)

@@ -1,6 +1,6 @@
 //! Images without a registry: loaded archives and `kube-config image`.
 
-use agent_socket::{ImageCommand, NodeImage};
+use agent_socket::{ImageQuery, NodeImage};
 use tests::TestCluster;
 
 const IMAGE: &str = "hypriot/rpi-nano-httpd";
@@ -58,7 +58,7 @@ fn check_prune(cluster: &TestCluster) {
 /// Waits until the agent knows that exactly these pods use the image.
 fn wait_for_image_users(cluster: &TestCluster, name: &str, pods: &[&str]) {
     cluster.wait_until_ok(&format!("{pods:?} use the image"), |cluster| {
-        let images: Vec<NodeImage> = cluster.call_agent(1, "/image-command", &ImageCommand::List)?;
+        let images: Vec<NodeImage> = cluster.call_agent(1, &ImageQuery::List)?;
         let image = images.iter().find(|image| image.tags.iter().any(|tag| tag.contains(name)));
         image.is_some_and(|image| image.pods == pods).then_some(()).ok_or_else(|| format!("{images:#?}"))
     });

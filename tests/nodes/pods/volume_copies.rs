@@ -5,7 +5,7 @@ mod two_nodes;
 use std::process::Stdio;
 use std::time::Instant;
 
-use agent_socket::{VolumeList, VolumeRequest};
+use agent_socket::{VolumeList, VolumeQuery};
 use api_client::node::is_node_ready;
 use api_client::pod::{assigned_node, is_pod_active, is_pod_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -54,7 +54,7 @@ fn wait_for_pod_on(cluster: &TestCluster, node: &str) -> String {
 }
 
 fn list_volumes(cluster: &TestCluster) -> Result<VolumeList, String> {
-    cluster.call_agent(1, "/volumes", &VolumeRequest::List)
+    cluster.call_agent(1, &VolumeQuery::List)
 }
 
 fn wait_for_list(cluster: &TestCluster, condition: &str, is_met: impl Fn(&VolumeList) -> bool) {

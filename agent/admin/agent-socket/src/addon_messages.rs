@@ -2,13 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The body of `POST /addons`. The result of `List` is an array of [`AddonInfo`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AddonQuery {
+    List,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AddonRequest {
     Enable { names: Vec<String> },
     Disable { names: Vec<String> },
-    List,
 }
 
 /// An add-on and its state in the cluster. `kube-config addons --json` prints these.

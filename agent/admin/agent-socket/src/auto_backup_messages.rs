@@ -22,6 +22,30 @@ pub enum AutoBackupRequest {
     List,
 }
 
+/// It has no `Debug`, because the recovery key is a secret.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum AutoBackupResponse {
+    Empty,
+    RecoveryKey(String),
+    Snapshots(Vec<BackupSnapshot>),
+    Status(Box<AutoBackupStatus>),
+}
+
+impl AutoBackupResponse {
+    pub fn into_recovery_key(self) -> Option<String> {
+        if let Self::RecoveryKey(key) = self { Some(key) } else { None }
+    }
+
+    pub fn into_snapshots(self) -> Option<Vec<BackupSnapshot>> {
+        if let Self::Snapshots(snapshots) = self { Some(snapshots) } else { None }
+    }
+
+    pub fn into_status(self) -> Option<AutoBackupStatus> {
+        if let Self::Status(status) = self { Some(*status) } else { None }
+    }
+}
+
 /// Absent settings stay as they are.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct AutoBackupChanges {

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
-use serde::Serialize;
 use serde_json::Value;
 use tcp_connections::send_http_request;
 use tokio::net::UnixStream;
 
-use crate::messages::{AgentInfo, AgentResponseLine};
+use crate::messages::{AgentInfo, InfoQuery};
+use crate::response::{AgentResponseLine, CommandError, CommandErrorCode};
+use crate::routes::AgentCommand;
 
 pub const AGENT_SOCKET: &str = "/run/bramble/agent.sock";
 
@@ -33,8 +34,15 @@ pub enum AgentRequestError {
     )]
     InvalidMessage(#[from] serde_json::Error),
     /// The agent reported this error.
-    #[error("{0}")]
-    Failed(String),
+    #[error(transparent)]
+    Failed(CommandError),
+}
+
+impl AgentRequestError {
+    /// Returns `None` if the agent has not reported an error.
+    pub fn code(&self) -> Option<CommandErrorCode> {
+        if let Self::Failed(error) = self { Some(error.code) } else { None }
+    }
 }
 
 impl From<hyper::Error> for AgentRequestError {
@@ -43,18 +51,19 @@ impl From<hyper::Error> for AgentRequestError {
     }
 }
 
-/// Executes a command of the agent, such as `/enable-master`. Calls `on_progress` for each progress line, and
+/// Executes a command of the agent. Calls `on_progress` for each progress line, and
 /// returns the result in the last line.
 ///
 /// # Errors
 /// If the agent does not answer, or the command fails.
-pub async fn call_agent(
+pub async fn call_agent<C: AgentCommand>(
     socket: &Path,
-    path: &'static str,
-    body: &impl Serialize,
+    command: &C,
     mut on_progress: impl FnMut(&str) + Send,
-) -> Result<Value, AgentRequestError> {
-    send_request(socket, Method::POST, path, serde_json::to_vec(body)?, &mut on_progress).await
+) -> Result<C::Response, AgentRequestError> {
+    let result =
+        send_request(socket, C::METHOD, C::ROUTE, serde_json::to_vec(command)?, &mut on_progress).await?;
+    Ok(serde_json::from_value(result)?)
 }
 
 /// Requests the state of the node.
@@ -62,8 +71,7 @@ pub async fn call_agent(
 /// # Errors
 /// If the agent does not answer.
 pub async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentRequestError> {
-    let info = send_request(socket, Method::GET, "/info", b"null".into(), &mut |_| {}).await?;
-    Ok(serde_json::from_value(info)?)
+    call_agent(socket, &InfoQuery, |_| {}).await
 }
 
 async fn send_request(
@@ -82,7 +90,7 @@ async fn send_request(
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("agent"));
     request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let mut response = send_http_request(stream, request).await?.into_body();
-    let mut buffer = Vec::new();
+    let (mut buffer, mut error_message, mut code) = (Vec::new(), None, CommandErrorCode::Other);
     while let Some(frame) = response.frame().await {
         // A line can have many megabytes, so each byte is searched only once.
         let mut searched_bytes = buffer.len();
@@ -92,17 +100,19 @@ async fn send_request(
             searched_bytes = 0;
             match serde_json::from_slice(&line)? {
                 AgentResponseLine::Progress(text) => on_progress(&text),
-                AgentResponseLine::Error(text) => return Err(AgentRequestError::Failed(text)),
+                AgentResponseLine::Error(text) => error_message = Some(text),
+                AgentResponseLine::Code(reported_code) => code = reported_code,
                 AgentResponseLine::Done(value) => return Ok(value),
             }
         }
     }
-    Err(AgentRequestError::IncompleteResponse(None))
+    Err(error_message.map_or(AgentRequestError::IncompleteResponse(None), |text| {
+        AgentRequestError::Failed(code.with_message(text))
+    }))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixListener;
 
@@ -127,9 +137,9 @@ mod tests {
         };
         let mut progress = Vec::new();
         let command = EnableMasterRequest::default();
-        let result = call_agent(&socket, "/enable-master", &command, |line| progress.push(line.to_owned()));
+        let result = call_agent(&socket, &command, |line| progress.push(line.to_owned()));
         let (request, result) = tokio::join!(agent, result);
         assert!(request.starts_with("POST /enable-master HTTP/1.1\r\n"), "{request}");
-        assert_eq!((progress, result.unwrap()), (vec!["one".to_owned()], json!("two")));
+        assert_eq!((progress, result.unwrap()), (vec!["one".to_owned()], "two".to_owned()));
     }
 }

@@ -35,7 +35,7 @@ impl AgentInfo {
         match (&self.faults, &self.problem) {
             (Some(faults), _) => faults.clone(),
             (None, Some(problem)) => vec![NodeFault::with_log_remedy("agent", FaultImpact::Api, problem)],
-            (None, None) if self.role != "none" && self.leader.is_none() => {
+            (None, None) if self.role.is_in_cluster() && self.leader.is_none() => {
                 vec![no_leader_fault(&self.node, &self.voters)]
             }
             (None, None) => Vec::new(),

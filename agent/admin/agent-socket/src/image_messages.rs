@@ -2,12 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The body of `POST /image-command`. `images` are names, digests or IDs of images on this node.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ImageQuery {
+    List,
+}
+
+/// `images` are names, digests or IDs of images on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImageCommand {
-    /// List all images. The result is an array of [`NodeImage`].
-    List,
     /// Remove images that no pod uses.
     Remove { images: Vec<String> },
     /// Remove all images that no pod uses, except pinned and loaded ones.

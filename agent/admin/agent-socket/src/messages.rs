@@ -1,11 +1,11 @@
 //! The messages on the agent's socket.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use machine_monitor::NodeFault;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
 /// The body of `POST /enable-master`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -70,16 +70,46 @@ pub struct LoadImagesRequest {
     pub path: PathBuf,
 }
 
-/// One line of the agent's response.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// Stops the pods and the agent, if the agent uses this data directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReleaseDataRequest(pub PathBuf);
+
+/// The response is a new token for `enable-worker`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct JoinTokenRequest;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct InfoQuery;
+
+/// The problems are not in [`AgentInfo`], because `healthy` must neither wait for them nor depend on applications.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ProblemQuery;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct PodPathQuery;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ServiceQuery;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AgentResponseLine {
-    /// A message to the user about the progress of the request.
-    Progress(String),
-    /// The last line of a failed request: what is wrong, and what to do.
-    Error(String),
-    /// The last line of a successful request, with its result.
-    Done(serde_json::Value),
+pub enum AgentRole {
+    Master,
+    Worker,
+    /// The node is in no cluster.
+    None,
+}
+
+impl AgentRole {
+    pub fn is_in_cluster(self) -> bool {
+        self != Self::None
+    }
+}
+
+impl fmt::Display for AgentRole {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
 }
 
 /// The result of `GET /info`.
@@ -89,8 +119,7 @@ pub struct AgentInfo {
     pub version: String,
     /// The version of the Kubernetes API.
     pub kubernetes: String,
-    /// `master`, `worker`, or `none` without a cluster.
-    pub role: String,
+    pub role: AgentRole,
     /// The node's name.
     pub node: String,
     /// The addresses at which other nodes reach this node. Without a cluster, the address that the node would use.
@@ -123,26 +152,4 @@ pub struct AgentInfo {
     /// The state of Raft as this node knows it, as in `/api/status` of the status page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raft: Option<serde_json::Value>,
-}
-
-/// Sends the progress of a command to the user who runs it.
-#[derive(Clone, Debug)]
-pub struct ProgressReporter(mpsc::UnboundedSender<AgentResponseLine>);
-
-impl ProgressReporter {
-    /// Sends the progress to `lines`. The receiver of that channel has to pass it on to the user.
-    #[must_use]
-    pub fn new(lines: mpsc::UnboundedSender<AgentResponseLine>) -> Self {
-        Self(lines)
-    }
-
-    pub fn report(&self, text: impl Into<String>) {
-        // The command continues if the user has disconnected.
-        let _ = self.0.send(AgentResponseLine::Progress(text.into()));
-    }
-
-    /// Resolves when the user has disconnected, for example with Ctrl+C.
-    pub async fn client_disconnected(&self) {
-        self.0.closed().await;
-    }
 }

@@ -17,14 +17,22 @@ impl fmt::Display for ClaimName {
     }
 }
 
-/// The body of `POST /volumes`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeQuery {
+    List,
+}
+
+/// Lists the claims whose volumes are on this node, unless it is the only node.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OwnVolumeQuery {
+    ListOwn,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
-    /// The result is a [`VolumeList`].
-    List,
-    /// The result has the [`ClaimName`] of each volume on this node, unless it is the only node.
-    ListOwn,
     Move {
         claim: ClaimName,
         node: String,
@@ -50,15 +58,20 @@ pub enum VolumeRequest {
         #[serde(default)]
         force: bool,
     },
+    /// Without a claim, this verifies all copies.
+    Verify {
+        claim: Option<ClaimName>,
+    },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeRestoreRequest {
     Restore {
         claim: ClaimName,
         /// A day, a day with a time, or the ID of a backup.
         at: Option<String>,
         node: Option<String>,
-    },
-    /// Without a claim, this verifies all copies.
-    Verify {
-        claim: Option<ClaimName>,
     },
 }
 

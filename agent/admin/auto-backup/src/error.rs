@@ -2,6 +2,7 @@
 
 use std::io;
 
+use agent_socket::{CommandError, CommandErrorCode};
 use local_volumes::LocalVolumeError;
 use volume_copy::CopyError;
 
@@ -52,6 +53,16 @@ pub(crate) type Result<T> = std::result::Result<T, AutoBackupError>;
 impl From<FailureCause> for AutoBackupError {
     fn from(cause: FailureCause) -> Self {
         cause.with_detail("").into()
+    }
+}
+
+impl From<AutoBackupError> for CommandError {
+    fn from(error: AutoBackupError) -> Self {
+        let code = match error.cause() {
+            FailureCause::SshKeyRefused => CommandErrorCode::SshKeyRefused,
+            _ => CommandErrorCode::Other,
+        };
+        code.with_message(sys::format_error_chain(&error))
     }
 }
 

@@ -8,15 +8,17 @@
 
 mod error;
 mod repository;
+mod restore;
 mod rules;
 mod service;
 
 pub use error::AutoBackupError;
 pub use repository::process::EvictionLimit;
 pub use repository::session::ResticHost;
+pub use restore::cluster::ClusterBackup;
 pub use rules::recovery_key::{
     DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES,
     SSH_KEY_VARIABLE,
 };
-pub use rules::snapshots::{SnapshotSelector, format_local_time, has_doubtful_time};
+pub use rules::snapshots::format_local_time;
 pub use service::{BackupCluster, BackupService, SETTINGS_STORE_KEY};

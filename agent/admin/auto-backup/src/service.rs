@@ -7,7 +7,7 @@ mod runs;
 use std::io;
 use std::sync::Arc;
 
-use agent_socket::{AutoBackupRequest, BackupSnapshot};
+use agent_socket::{AutoBackupRequest, AutoBackupResponse, BackupSnapshot, ProgressReporter};
 use api_client::ApiClient;
 use bytes::Bytes;
 use local_volumes::{PeerStream, VolumeCopyService};
@@ -19,9 +19,6 @@ use self::connections::{LeaderRequest, NodeRequest};
 use crate::error::{AutoBackupError, Result};
 use crate::repository::session::ResticHost;
 use crate::rules::recovery_key::RecoveryKey;
-
-/// Gets the lines for the user who waits for a command.
-type ProgressLines<'a> = &'a (dyn Fn(String) + Sync);
 
 /// What backups need from the control plane.
 #[async_trait::async_trait]
@@ -74,31 +71,39 @@ impl BackupService {
         self.cluster.read_store(SETTINGS_STORE_KEY).is_some()
     }
 
-    pub async fn run_command<T: DeserializeOwned>(
+    pub async fn run_command(
         &self,
         request: AutoBackupRequest,
-        progress: ProgressLines<'_>,
-    ) -> Result<T> {
+        progress: &ProgressReporter,
+    ) -> Result<AutoBackupResponse> {
         self.ask_leader(LeaderRequest::Command(request), progress).await
     }
 
     /// Interrupts a running backup. The oldest backup comes first.
-    pub async fn list_for_restore(&self, progress: ProgressLines<'_>) -> Result<Vec<BackupSnapshot>> {
+    pub(crate) async fn list_for_restore(&self, progress: &ProgressReporter) -> Result<Vec<BackupSnapshot>> {
         self.ask_leader(LeaderRequest::ListForRestore, progress).await
     }
 
     /// Lets a restored cluster reach its backups as this node has reached them. Does nothing the second time.
-    pub async fn continue_after_restore(&self, key: RecoveryKey, state: &BackupSnapshot) -> Result<()> {
-        self.ask_leader(LeaderRequest::ContinueAfterRestore { key, state_saved_at: state.time }, &drop).await
+    pub(crate) async fn continue_after_restore(
+        &self,
+        key: RecoveryKey,
+        state: &BackupSnapshot,
+    ) -> Result<()> {
+        self.ask_leader(
+            LeaderRequest::ContinueAfterRestore { key, state_saved_at: state.time },
+            &ProgressReporter::silent(),
+        )
+        .await
     }
 
     /// Stores a backup on `node`, next to where `volume` would be, as the copy of a former volume. Returns that volume's name.
-    pub async fn download_volume(
+    pub(crate) async fn download_volume(
         &self,
         snapshot: &BackupSnapshot,
         volume: &str,
         node: &str,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<String> {
         let (snapshot, volume, node) = (snapshot.clone(), volume.to_owned(), node.to_owned());
         self.ask_leader(LeaderRequest::Download { snapshot, volume, node }, progress).await
@@ -107,7 +112,7 @@ impl BackupService {
     async fn ask_leader<T: DeserializeOwned>(
         &self,
         request: LeaderRequest,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<T> {
         let leader = self.cluster.leader().ok_or(AutoBackupError::NoLeader)?;
         self.ask_node(&leader, NodeRequest::ForLeader(request), progress).await

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use agent_socket::{AgentInfo, AgentRequestError, call_agent, command_as_root};
+use agent_socket::{
+    AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, call_agent, command_as_root,
+};
 use data_disk::DataLocks;
-use serde::Serialize;
-use serde_json::Value;
 
 use crate::host::systemd_service::{has_systemd, is_service_installed};
 
@@ -23,6 +23,13 @@ pub(crate) enum AgentCommandError {
     WaitsForData(String),
     #[error(transparent)]
     Request(AgentRequestError),
+}
+
+impl AgentCommandError {
+    /// Returns `None` if the agent has not reported an error.
+    pub(crate) fn code(&self) -> Option<CommandErrorCode> {
+        if let Self::Request(error) = self { error.code() } else { None }
+    }
 }
 
 impl From<AgentRequestError> for AgentCommandError {
@@ -43,12 +50,19 @@ pub(crate) fn read_data_wait_reason(socket: &Path) -> Option<String> {
 }
 
 /// Executes a command of the agent and prints its progress. Returns the result.
-pub(crate) async fn post_to_agent(
+pub(crate) async fn post_to_agent<C: AgentCommand>(
     socket: &Path,
-    path: &'static str,
-    body: &impl Serialize,
-) -> Result<Value, AgentCommandError> {
-    Ok(call_agent(socket, path, body, |line| println!("{line}")).await?)
+    command: &C,
+) -> Result<C::Response, AgentCommandError> {
+    Ok(call_agent(socket, command, |line| println!("{line}")).await?)
+}
+
+/// Prints the progress to the standard error, for commands whose output users redirect to a file.
+pub(crate) async fn fetch_from_agent<C: AgentCommand>(
+    socket: &Path,
+    command: &C,
+) -> Result<C::Response, AgentCommandError> {
+    Ok(call_agent(socket, command, |line| eprintln!("{line}")).await?)
 }
 
 pub(crate) async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentCommandError> {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use agent_socket::{
-    AGENT_SOCKET, AgentRequestError, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
-    KubeconfigRequest, command_as_root, is_in_sudo_path,
+    AGENT_SOCKET, CommandErrorCode, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
+    JoinTokenRequest, KubeconfigRequest, command_as_root, is_in_sudo_path,
 };
 use anyhow::{Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
@@ -297,8 +297,8 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
                 service_cidr: service_cidr.map(String::from),
                 cluster_address: *cluster_address,
             };
-            let result = post_to_agent(socket, "/enable-master", &request).await;
-            print_result(result.map_err(|error| suggest_check(error, None))?);
+            let result = post_to_agent(socket, &request).await;
+            print_line(result.map_err(|error| suggest_check(error, None))?);
             if !is_in_sudo_path("kubectl") {
                 println!("On this node: {} kubectl get nodes", command_as_root("bramble"));
             }
@@ -308,8 +308,8 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             install::require_memory_controller()?;
             println!("Using master ip: {master}");
             let request = EnableWorkerRequest { master, token, no_vote: *no_vote, address: *address };
-            let result = post_to_agent(socket, "/enable-worker", &request).await;
-            print_result(result.map_err(|error| suggest_check(error, Some(master)))?);
+            let result = post_to_agent(socket, &request).await;
+            print_line(result.map_err(|error| suggest_check(error, Some(master)))?);
         }
         KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout, move_volumes } => {
             if *move_volumes || !force {
@@ -317,27 +317,27 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             }
             let (force, skip_drain, drain_timeout) = (*force, *skip_drain, *drain_timeout);
             let request = DisableNodeRequest { force, skip_drain, drain_timeout };
-            print_result(post_to_agent(socket, "/disable-node", &request).await?);
+            print_line(post_to_agent(socket, &request).await?);
         }
         KubeConfigCommand::Load { archives } => {
             for archive in archives {
-                print_result(image::load_archive(archive, socket).await?);
+                image::load_archive(archive, socket).await?.into_iter().for_each(print_line);
             }
         }
         KubeConfigCommand::Image(command) => image::run(command, socket, json).await?,
         KubeConfigCommand::Token => {
-            let token = post_to_agent(socket, "/token", &()).await?;
-            if json { print_json(&json!({"token": token}))? } else { print_result(token) }
+            let token = post_to_agent(socket, &JoinTokenRequest).await?;
+            if json { print_json(&json!({"token": token}))? } else { print_line(token) }
         }
         KubeConfigCommand::Kubeconfig { print } => {
             let request = KubeconfigRequest { print: *print };
-            let result = post_to_agent(socket, "/kubeconfig", &request).await?;
-            if !json && result.as_str().is_some_and(|kubeconfig| kubeconfig.contains(CLUSTER_LOCAL_NAME)) {
+            let result = post_to_agent(socket, &request).await?;
+            if !json && result.contains(CLUSTER_LOCAL_NAME) {
                 eprintln!(
                     "Where kubectl cannot resolve {CLUSTER_LOCAL_NAME}: kubectl config use-context bramble-node"
                 );
             }
-            if json && *print { print_json(&json!({"kubeconfig": result}))? } else { print_result(result) }
+            if json && *print { print_json(&json!({"kubeconfig": result}))? } else { print_line(result) }
         }
         KubeConfigCommand::ClusterAddress(args) => addresses::run_cluster_address(args, socket, json).await?,
         KubeConfigCommand::AddressPool(args) => addresses::run_address_pool(args, socket, json).await?,
@@ -387,9 +387,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
 /// Adds `kube-config check` to the error of a node that could not get its role.
 fn suggest_check(error: AgentCommandError, master: Option<IpAddr>) -> anyhow::Error {
     // If the other node refuses, its answer is the cause.
-    let has_unknown_cause = matches!(&error, AgentCommandError::Request(AgentRequestError::Failed(message))
-        if !message.contains(" refuses: "));
-    if !has_unknown_cause {
+    if error.code() != Some(CommandErrorCode::Other) {
         return error.into();
     }
     let address = master.map(|master| format!(" {master}")).unwrap_or_default();
@@ -397,17 +395,12 @@ fn suggest_check(error: AgentCommandError, master: Option<IpAddr>) -> anyhow::Er
 }
 
 async fn run_key_command(socket: &Path, command: KeyCommand) -> Result<()> {
-    print_result(post_to_agent(socket, "/key-command", &command).await?);
+    post_to_agent(socket, &command).await?.into_iter().for_each(print_line);
     Ok(())
 }
 
-/// Prints the result of a request: a string, or one line for each item of an array.
-fn print_result(result: serde_json::Value) {
-    match result {
-        serde_json::Value::String(text) => println!("{text}"),
-        serde_json::Value::Array(lines) => lines.into_iter().for_each(print_result),
-        _ => {}
-    }
+fn print_line(text: String) {
+    println!("{text}");
 }
 
 #[cfg(test)]

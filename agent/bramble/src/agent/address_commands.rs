@@ -1,16 +1,12 @@
-//! The agent's part of `kube-config cluster-address`, `address-pool` and `kubeconfig`.
+//! The agent's part of `kube-config cluster-address` and `address-pool`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use agent_socket::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 use anyhow::{Context, Result, ensure};
 use api_client::{ApiClient, ResourceApi};
-use bramble_control_plane::keys::administrator_kubeconfig::{
-    create_administrator_kubeconfig, write_administrator_kubeconfig,
-};
-use cluster::pki::CLUSTER_LOCAL_NAME;
 use floating_address::AddressError;
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use kube_core::ResourceExt;
@@ -19,7 +15,7 @@ use resources::rules::floating_addresses::{
     ADDRESS_POOL_ANNOTATION, AddressPool, CLUSTER_ADDRESS_ANNOTATION, FloatingAddressSettings,
     SETTINGS_NAMESPACE,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::timeout;
 
 use super::NodeAgent;
@@ -27,11 +23,13 @@ use crate::node::running_node::RunningNode;
 
 /// How long a command waits until a node holds a new cluster address.
 const ACQUISITION_TIMEOUT: Duration = Duration::from_secs(10);
-const MDNS_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl NodeAgent {
-    pub async fn run_floating_address_command(&self, request: FloatingAddressRequest) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
+    pub async fn run_floating_address_command(
+        &self,
+        request: FloatingAddressRequest,
+    ) -> Result<FloatingAddressList> {
+        let node = self.require_running_node()?;
         match request {
             FloatingAddressRequest::List => {}
             FloatingAddressRequest::SetClusterAddress(address) => set_cluster_address(&node, address).await?,
@@ -49,25 +47,7 @@ impl NodeAgent {
                 change_settings(&node, |settings| settings.pool = pool).await?;
             }
         }
-        Ok(json!(list_floating_addresses(&node).await?))
-    }
-
-    /// Executes `kube-config kubeconfig`. This works on every node that has a replica of the store, because
-    /// the replica contains the CA's key. A printed kubeconfig is for other machines; a written one is for
-    /// this node.
-    pub async fn create_kubeconfig(&self, print: bool) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
-        let (cas, port) = (node.control_plane.load_cas()?, self.config.api_port);
-        if print {
-            let node_server = SocketAddr::new(node.state.address()?, port);
-            let cluster_server = match node.control_plane.cluster_keys.cluster_address() {
-                Some(address) => Some(SocketAddr::new(address, port).to_string()),
-                None => has_own_local_name(&node).await.then(|| format!("{CLUSTER_LOCAL_NAME}:{port}")),
-            };
-            return Ok(json!(create_administrator_kubeconfig(&cas, node_server, cluster_server)?.trim_end()));
-        }
-        write_administrator_kubeconfig(&self.files, &cas, SocketAddr::from(([127, 0, 0, 1], port)))?;
-        Ok(json!(format!("kubeconfig: {}", self.files.kubeconfig_path().display())))
+        list_floating_addresses(&node).await
     }
 }
 
@@ -82,15 +62,6 @@ fn without_addresses(pool: &AddressPool, excluded: &[IpAddr]) -> Option<AddressP
     let ranges =
         addresses.chunk_by(is_next).filter_map(|range| Some(format!("{}-{}", range.first()?, range.last()?)));
     ranges.collect::<Vec<_>>().join(",").parse().ok()
-}
-
-/// Whether multicast DNS works between the members, and no node of another cluster answers for `bramble.local`.
-async fn has_own_local_name(node: &RunningNode) -> bool {
-    let Ok(IpAddr::V4(own_address)) = node.state.address() else { return false };
-    let responders = dns::mdns::discover_nodes(own_address, MDNS_ANSWER_TIMEOUT).await.unwrap_or_default();
-    let members = node.roster.get();
-    let is_member = |address| members.iter().any(|member| member.addresses.contains(&IpAddr::V4(address)));
-    responders.len() >= members.len().min(2) && responders.into_iter().all(is_member)
 }
 
 /// Sets or removes the cluster address, and waits until a node holds it.

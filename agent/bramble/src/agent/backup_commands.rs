@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use agent_socket::{BackupRequest, ProgressReporter, RestoreRequest, describe_age};
+use agent_socket::{AutoRestoreRequest, BackupRequest, ProgressReporter, RestoreRequest};
 use anyhow::{Context, Result, bail, ensure};
+use auto_backup::ClusterBackup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bramble_control_plane::health::store_space::ensure_memory_for_backup;
@@ -15,16 +16,16 @@ use bramble_control_plane::recovery::backup_verification::{VerifiedState, verify
 use bramble_control_plane::recovery::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
-use bramble_control_plane::recovery::offline_replica::{ExportedReplica, export_offline_replica};
+use bramble_control_plane::recovery::local_state::LocalStateReader;
 use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
-use bramble_control_plane::recovery::state_copies::{self, StateCopies, StateCopy};
+use bramble_control_plane::recovery::state_copies::StateCopy;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
 use local_volumes::VolumeDirectories;
-use serde_json::{Value, json};
-use store::{KeyspaceSnapshot, Kv as _};
+use store::KeyspaceSnapshot;
 
 use super::NodeAgent;
+use crate::maintenance::backups::restic_host;
 use crate::networking::node_address;
 use crate::ports::listeners::NodeListeners;
 
@@ -33,7 +34,7 @@ const HAS_LEADER: &str =
 const HAS_FOREIGN_LEADER: &str = "another node answers as a leader, but this node does not follow it. If that node got a new card and created another cluster, run kube-config disable-node there, and then this command again";
 
 /// The lost nodes that a restore removes from the cluster. The restoring node gets their volumes.
-pub(super) enum ReplacedNodes {
+enum ReplacedNodes {
     Only(Option<String>),
     All,
 }
@@ -41,7 +42,7 @@ pub(super) enum ReplacedNodes {
 impl NodeAgent {
     /// Executes `kube-config backup`. If the cluster does not answer, the backup has the newest state that
     /// this node knows.
-    pub async fn create_backup(&self, request: BackupRequest, progress: &ProgressReporter) -> Result<Value> {
+    pub async fn create_backup(&self, request: BackupRequest, progress: &ProgressReporter) -> Result<String> {
         let state = self.load_state_unless_lost("this node is in no cluster")?;
         if let Some(space) = self.running_node().map(|node| node.store.space()) {
             // If the state is too large for the memory, the backup fails here instead of falling back to an older copy.
@@ -54,7 +55,7 @@ impl NodeAgent {
             let node = state.map_or_else(|| self.config.node_name_or_hostname(), |state| state.member.name);
             backup.manifest.volumes = Some(IncludedVolumes { node, names });
         }
-        Ok(json!(BASE64.encode(state_backup::encode_backup(backup).await?)))
+        Ok(BASE64.encode(state_backup::encode_backup(backup).await?))
     }
 
     /// Returns `None` if `node.json` is lost, and an error with this text if the node is in no cluster.
@@ -79,105 +80,45 @@ impl NodeAgent {
             None => self.describe_start_error(),
         };
         let _change = self.change_lock.lock().await;
-        let Some((backup, description)) = self.newest_local_state(state).await? else {
+        let Some((backup, description)) = self.local_state().read_newest_state(state).await? else {
             bail!("{problem}; and this node has no copy of the cluster's state");
         };
         progress.report(format!("{problem}. The backup contains {description}"));
         Ok(backup)
     }
 
-    /// The newest state that this node can read without others, and what it is: its replica if it has one, or
-    /// an automatic copy. The caller holds `change_lock`.
-    async fn newest_local_state(
-        &self,
-        state: Option<&NodeMembershipState>,
-    ) -> Result<Option<(StateBackup, String)>> {
-        let replica = self.export_replica(state).await;
-        let replica = replica
-            .inspect_err(|error| {
-                tracing::info!(error = format_args!("{error:#}"), "found no usable replica on this node")
-            })
-            .ok();
-        let newest_copy = match state {
-            Some(state) => self.newest_valid_copy(state).await?,
-            None => None,
-        };
-        let copied_revision = newest_copy.as_ref().map_or(0, |(backup, _)| backup.manifest.revision);
-        if let Some(replica) = replica.filter(|replica| replica.backup.manifest.revision >= copied_revision) {
-            let limit = if replica.is_damaged { " before its damage" } else { "" };
-            let age = replica.written_at.map(|time| describe_age(time.elapsed().unwrap_or_default()));
-            let age = age.map_or_else(String::new, |age| format!(", last changed {age} ago"));
-            return Ok(Some((replica.backup, format!("the state that this node's replica has{limit}{age}"))));
+    /// The caller holds `change_lock`.
+    fn local_state(&self) -> LocalStateReader<'_> {
+        LocalStateReader {
+            files: &self.files,
+            running: self.running_node().map(|node| node.state_fetcher.clone()),
         }
-        Ok(newest_copy.map(|(backup, copy)| {
-            let age = describe_age(copy.age());
-            (backup, format!("a copy of the cluster's state that is {age} old"))
-        }))
     }
 
-    /// The files of a running replica can have entries that it has not applied. Its memory can have entries that its files
-    /// lack, because they are damaged or the disk is full.
-    async fn export_replica(&self, state: Option<&NodeMembershipState>) -> Result<ExportedReplica> {
-        let Some(node) = self.running_node() else { return export_offline_replica(&self.files, state).await };
-        let applied_revision = node.store.revision();
-        let exported_files = export_offline_replica(&self.files, state).await.ok();
-        if let Some(replica) =
-            exported_files.filter(|replica| replica.backup.manifest.revision >= applied_revision)
-        {
-            return Ok(replica);
-        }
-        let backup = node.state_fetcher.exporter.export().await?;
-        Ok(ExportedReplica { backup, is_damaged: false, written_at: None })
-    }
-
-    async fn newest_valid_copy(
-        &self,
-        state: &NodeMembershipState,
-    ) -> Result<Option<(StateBackup, StateCopy)>> {
-        let copies = self.state_copies(state).list()?;
-        for copy in copies.into_iter().rev() {
-            match state_copies::read_verified_copy(&copy).await {
-                Ok((backup, copied_state))
-                    if copied_state.members.iter().any(|m| m.key == state.member.key) =>
-                {
-                    return Ok(Some((backup, copy)));
-                }
-                // The copy is from before this node joined again.
-                Ok(_) => {}
-                Err(error) => {
-                    let error = format_args!("{error:#}");
-                    tracing::warn!(error, "ignored damaged copy of the cluster's state");
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Saves the replica as an automatic copy before it is deleted, and returns the newest copy. The caller holds
-    /// `change_lock`.
     pub(super) async fn keep_newest_state(
         &self,
         state: &NodeMembershipState,
         progress: &ProgressReporter,
     ) -> Option<StateCopy> {
-        let copies = self.state_copies(state);
-        let is_replica_empty = self.running_node().is_some_and(|node| node.store.revision() == 0);
-        if self.config.state_copies.is_enabled() && !is_replica_empty {
-            let (copies, count) = (copies.clone(), self.config.state_copies.count);
-            let save = async {
-                let ExportedReplica { backup, .. } = self.export_replica(Some(state)).await?;
-                sys::run_blocking(move || copies.add(&backup.encode()?, backup.manifest.revision, count))
-                    .await
-            };
-            if let Err(error) = save.await {
-                progress.report(format!("This node's replica was not saved as a copy: {error:#}"));
-            }
-        }
-        copies.newest().ok().flatten()
+        self.local_state().keep_newest_state(state, &self.config.state_copies, progress).await
     }
 
-    fn state_copies(&self, state: &NodeMembershipState) -> StateCopies {
-        StateCopies::new(self.files.state_copies_directory(), state)
+    /// Executes `kube-config auto-backup restore`.
+    pub async fn restore_auto_backup(
+        &self,
+        request: AutoRestoreRequest,
+        progress: &ProgressReporter,
+    ) -> Result<()> {
+        let host = restic_host(&self.config)?;
+        let backup = ClusterBackup::select(&host, &request, progress).await?;
+        if self.running_node().is_some_and(|node| node.state.cluster_id == backup.cluster_id()) {
+            progress.report("The cluster already runs, so only the volumes without data are restored");
+        } else {
+            self.ensure_not_in_cluster()?;
+            let archive = backup.download_state(&host, progress).await?;
+            self.restore_state(archive, request.address, ReplacedNodes::All, false, progress).await?;
+        }
+        self.backups()?.restore_missing_volumes(&self.create_volume_command(progress).await?, backup).await
     }
 
     /// Executes `kube-config restore`.
@@ -185,20 +126,20 @@ impl NodeAgent {
         &self,
         request: RestoreRequest,
         progress: &ProgressReporter,
-    ) -> Result<Value> {
+    ) -> Result<String> {
         let RestoreRequest { archive, address, replaced_node, force } = request;
         let archive = BASE64.decode(archive).context("the request is invalid")?;
         self.restore_state(archive, address, ReplacedNodes::Only(replaced_node), force, progress).await
     }
 
-    pub(super) async fn restore_state(
+    async fn restore_state(
         &self,
         archive: Vec<u8>,
         requested_address: Option<IpAddr>,
         replaced_nodes: ReplacedNodes,
         force: bool,
         progress: &ProgressReporter,
-    ) -> Result<Value> {
+    ) -> Result<String> {
         let _change = self.change_lock.lock().await;
         self.ensure_not_in_cluster()?;
         self.ensure_machine_is_suitable(progress).await?;
@@ -248,7 +189,7 @@ impl NodeAgent {
     }
 
     /// Executes `kube-config enable-master --from-copy` on a node whose cluster has lost its voters.
-    pub(super) async fn enable_master_from_copy(&self, progress: &ProgressReporter) -> Result<Value> {
+    pub(super) async fn enable_master_from_copy(&self, progress: &ProgressReporter) -> Result<String> {
         let _change = self.change_lock.lock().await;
         let state = self.load_state_unless_lost(
             "this node is in no cluster, so it has no copy of one: kube-config restore FILE restores a backup",
@@ -260,7 +201,7 @@ impl NodeAgent {
                 bail!(if self.no_leader_fault().is_some() { HAS_FOREIGN_LEADER } else { HAS_LEADER });
             }
         }
-        let (backup, description) = self.newest_local_state(state.as_ref()).await?.context(
+        let (backup, description) = self.local_state().read_newest_state(state.as_ref()).await?.context(
             "this node has no current copy of the cluster's state, because it joined or was restored recently, or joined with --no-vote: use another node. If none has a copy, take this one out of the cluster (kube-config disable-node --force), and restore a backup",
         )?;
         if state.is_none() {
@@ -298,7 +239,7 @@ impl NodeAgent {
         self.finish_restore(started_at, progress).await
     }
 
-    async fn finish_restore(&self, started_at: Instant, progress: &ProgressReporter) -> Result<Value> {
+    async fn finish_restore(&self, started_at: Instant, progress: &ProgressReporter) -> Result<String> {
         let node = self.running_node().context("the restored node has stopped")?;
         node.log_with_leader("restored cluster", started_at.elapsed());
         let local_address = std::net::SocketAddr::from(([127, 0, 0, 1], self.config.api_port));
@@ -316,7 +257,7 @@ impl NodeAgent {
                 other_names.join(", ")
             ));
         }
-        Ok(json!(format!("The cluster runs on {own_name} ({})", node.state.address()?)))
+        Ok(format!("The cluster runs on {own_name} ({})", node.state.address()?))
     }
 }
 

@@ -7,7 +7,6 @@ use agent_socket::{DisableNodeRequest, ProgressReporter};
 use anyhow::{Context, Result, bail};
 use bramble_control_plane::recovery::state_copies;
 use runtime::ContainerRuntime;
-use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
@@ -28,7 +27,7 @@ impl NodeAgent {
         &self,
         options: DisableNodeRequest,
         progress: &ProgressReporter,
-    ) -> Result<Value> {
+    ) -> Result<String> {
         let _change = self.change_lock.lock().await;
         let running_node = self.running_node();
         let state = self.files.load_state();
@@ -148,7 +147,7 @@ impl NodeAgent {
         }
         let took = format_args!("{:.1?}", started_at.elapsed());
         tracing::info!(node = %self.config.node_name_or_hostname(), took, "left cluster");
-        Ok(json!("Kubernetes services disabled"))
+        Ok("Kubernetes services disabled".to_owned())
     }
 
     /// Stops and removes all containers, pod sandboxes and container logs.

@@ -1,13 +1,12 @@
 //! Describes the node and its health for `kube-config info`, `check` and `healthy`.
 
-use agent_socket::AgentInfo;
-use anyhow::{Context, Result};
+use agent_socket::{AgentInfo, AgentRole};
+use anyhow::Result;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use machine_monitor::{FaultImpact, NodeFault};
-use serde_json::Value;
 
 use super::NodeAgent;
 use crate::networking::node_address::own_address;
@@ -20,7 +19,7 @@ const DATA_DIRECTORY_CHECK: &str = "data-directory";
 
 impl NodeAgent {
     /// Executes `kube-config info`.
-    pub async fn node_info(&self) -> Result<Value> {
+    pub async fn node_info(&self) -> Result<AgentInfo> {
         let files = self.files.clone();
         let read_files = move || {
             let state = files.load_state();
@@ -36,7 +35,7 @@ impl NodeAgent {
         let mut info = AgentInfo {
             version: env!("CARGO_PKG_VERSION").into(),
             kubernetes: KUBERNETES_VERSION.into(),
-            role: "none".into(),
+            role: AgentRole::None,
             node: self.config.node_name_or_hostname(),
             addresses: Vec::new(),
             leader: None,
@@ -50,7 +49,8 @@ impl NodeAgent {
             services: None,
             raft: None,
         };
-        let role = |state: &NodeMembershipState| if state.first { "master" } else { "worker" }.to_owned();
+        let role =
+            |state: &NodeMembershipState| if state.first { AgentRole::Master } else { AgentRole::Worker };
         let faults = if let Some(node) = self.running_node() {
             self.record_machine_faults(&node);
             let (raft, faults) = node.health_check.run().await;
@@ -84,20 +84,7 @@ impl NodeAgent {
         };
         info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
         info.faults = Some(faults);
-        Ok(serde_json::to_value(info)?)
-    }
-
-    /// Lists the cluster's problems for `kube-config info`. They are not in [`AgentInfo`], because `healthy` must neither wait
-    /// for them nor depend on applications.
-    pub async fn list_problems(&self) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
-        Ok(serde_json::to_value(node.problems.list_quickly().await)?)
-    }
-
-    /// Executes the part of `kube-config check` that tests the paths between pods.
-    pub async fn probe_pod_paths(&self) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
-        Ok(serde_json::to_value(node.pod_path_prober.probe_all_paths().await)?)
+        Ok(info)
     }
 
     pub(super) fn record_machine_faults(&self, node: &RunningNode) {

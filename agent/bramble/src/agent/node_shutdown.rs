@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use runtime::ContainerRuntime;
 use sd_notify::NotifyState;
-use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -53,7 +52,7 @@ impl NodeAgent {
     }
 
     /// Executes the request of `kube-config data-disk` to stop the pods and the agent.
-    pub fn request_data_release(&self, data_dir: &Path) -> Result<Value> {
+    pub fn request_data_release(&self, data_dir: &Path) -> Result<()> {
         let own_dir = &self.config.data_dir;
         ensure!(
             own_dir == data_dir,
@@ -61,7 +60,7 @@ impl NodeAgent {
             own_dir.display()
         );
         self.data_release_request.notify_one();
-        Ok(Value::Null)
+        Ok(())
     }
 
     /// Stops the pods and the node's services. The next agent starts the pods as after a reboot.

@@ -3,7 +3,6 @@
 use agent_socket::{NotifyRequest, NotifyStatus};
 use anyhow::{Context, Result};
 use notifications::{Notification, SecretUrl, send_heartbeat, send_notification};
-use serde_json::{Value, json};
 
 use super::NodeAgent;
 use crate::maintenance::notifier::is_notifier_problem;
@@ -13,8 +12,8 @@ use crate::maintenance::notifier::settings::{
 
 impl NodeAgent {
     /// A URL is stored only after its server has accepted a request.
-    pub async fn run_notify_command(&self, request: NotifyRequest) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
+    pub async fn run_notify_command(&self, request: NotifyRequest) -> Result<NotifyStatus> {
+        let node = self.require_running_node()?;
         let client = node.control_plane.administrator_access().create_client().await?;
         let secret = NotificationSecret::read(client).await?;
         let mut settings = secret.settings();
@@ -23,7 +22,7 @@ impl NodeAgent {
             NotifyRequest::Show => {
                 let problems = node.problems.list().await.problems.into_iter().filter(is_notifier_problem);
                 let failures = problems.map(|problem| problem.explanation).collect();
-                return Ok(json!(NotifyStatus { failures, ..describe_settings(&settings) }));
+                return Ok(NotifyStatus { failures, ..describe_settings(&settings) });
             }
             NotifyRequest::SetDestination { url, format } => {
                 let url = SecretUrl::try_from(url)?;
@@ -49,7 +48,7 @@ impl NodeAgent {
             NotifyRequest::Remove => settings = NotificationSettings::default(),
         }
         secret.write(&settings).await?;
-        Ok(json!(describe_settings(&settings)))
+        Ok(describe_settings(&settings))
     }
 }
 

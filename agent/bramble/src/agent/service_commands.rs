@@ -2,29 +2,27 @@
 
 use std::time::Duration;
 
-use agent_socket::{CatchUpRequest, ServiceEndpoint, ServiceListener};
+use agent_socket::{CatchUpReport, CatchUpRequest, ServiceEndpoint, ServiceListener};
 use anyhow::{Context, Result};
 use proxy::FrontendReport;
-use serde_json::Value;
 
 use super::NodeAgent;
 
 impl NodeAgent {
     /// Executes `kube-config services`.
-    pub async fn list_services(&self) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
+    pub async fn list_services(&self) -> Result<Vec<ServiceListener>> {
+        let node = self.require_running_node()?;
         let report = node.proxy_metrics.read_report().await.context("the service proxy does not respond")?;
-        let listeners: Vec<ServiceListener> = report.frontends.iter().map(describe_frontend).collect();
-        Ok(serde_json::to_value(listeners)?)
+        Ok(report.frontends.iter().map(describe_frontend).collect())
     }
 
-    pub async fn catch_up(&self, request: CatchUpRequest) -> Result<Value> {
-        let node = self.running_node().context("this node is not running in a cluster")?;
+    pub async fn catch_up(&self, request: CatchUpRequest) -> Result<CatchUpReport> {
+        let node = self.require_running_node()?;
         let progress = node.progress.clone();
         // The node must be able to stop during the wait.
         drop(node);
         let timeout = Duration::from_secs(request.timeout_seconds.into());
-        Ok(serde_json::to_value(progress.catch_up(timeout).await?)?)
+        progress.catch_up(timeout).await
     }
 }
 

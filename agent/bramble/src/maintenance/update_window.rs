@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use agent_socket::{AutoBackupRequest, ProblemList};
+use agent_socket::{AutoBackupRequest, ProblemList, ProgressReporter};
 use anyhow::{Context, Result, ensure};
 use auto_backup::BackupService;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
@@ -186,8 +186,8 @@ impl UpdateHost for UpdateWindowTask {
 
     async fn back_up(&self) -> Result<UpdateBackup, String> {
         let result = if self.backups.is_enabled() {
-            let result = self.backups.run_command(AutoBackupRequest::Run, &drop).await;
-            result.map(|()| UpdateBackup::StateAndVolumes).map_err(Into::into)
+            let result = self.backups.run_command(AutoBackupRequest::Run, &ProgressReporter::silent()).await;
+            result.map(|_| UpdateBackup::StateAndVolumes).map_err(Into::into)
         } else {
             self.copy_state().await.map(|()| UpdateBackup::StateOnly)
         };

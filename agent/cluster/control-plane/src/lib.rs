@@ -18,10 +18,10 @@ pub mod state;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use axum::body::Body;
 use cluster::key_command::KeyCommand;
-use cluster::pki::{self, MASTERS_GROUP};
+use cluster::pki;
 use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
@@ -38,7 +38,6 @@ use tracing::Instrument;
 
 use crate::health::fault_registry::FaultRegistry;
 use crate::keys::administrator_access::AdministratorAccess;
-use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::commands;
 use crate::keys::node_tls::NodeTls;
@@ -110,18 +109,6 @@ impl ControlPlane {
         TaskSpawner { tasks: &self.tasks, shutdown: &self.shutdown, faults: &self.faults }
     }
 
-    /// Loads the CAs from this node's replica, unless that is outdated because the node no longer votes.
-    pub fn load_cas(&self) -> Result<ClusterCas> {
-        const USE_VOTER: &str = "run this on one of the voters, which kube-config info lists";
-        let cas = ClusterCas::load(&self.cluster_keys.kv).context(USE_VOTER)?;
-        let trusted_cas = pki::ca_ids(&self.tls.credentials.borrow().trusted_cas);
-        ensure!(
-            trusted_cas.contains(&cas.signing_authority()?.id()),
-            "the CA was replaced since this node last voted: {USE_VOTER}"
-        );
-        Ok(cas)
-    }
-
     /// Creates API clients with the rights of an administrator.
     pub fn administrator_access(&self) -> AdministratorAccess {
         AdministratorAccess {
@@ -138,14 +125,9 @@ impl ControlPlane {
         if is_leading {
             return commands::execute(&self.cluster_keys, &self.api_server, status, command).await;
         }
-        let cas = self.load_cas()?;
-        let authority = cas.signing_authority()?.with_limited_lifetime(sys::unix_now());
-        let administrator = authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?;
-        let client = self.client.for_administrator(pki::tls_client_config(
-            &cas.trusted_certificates(),
-            &administrator,
-            &[b"h2"],
-        )?);
+        let (trusted_cas, administrator) = self.administrator_access().sign_or_request_certificate().await?;
+        let client =
+            self.client.for_administrator(pki::tls_client_config(&trusted_cas, &administrator, &[b"h2"])?);
         let request = Request::post(format!("{MEMBERSHIP_API_PREFIX}key-command"))
             .body(Body::from(serde_json::to_vec(&command)?))?;
         let response = client.send_request(request).await.map_err(|error| anyhow::anyhow!(error))?;

@@ -1,8 +1,10 @@
 //! The add-ons of `kube-config enable-addon`.
 
+pub(crate) mod commands;
 mod dashboards;
 mod traefik;
 
+use agent_socket::{AddonInfo, AddonWorkload};
 use api_client::{ApiClient, ApiError};
 use kube_core::DynamicObject;
 
@@ -30,23 +32,6 @@ pub struct Addon {
     former_name: Option<&'static str>,
     /// The ingress controller, as its IngressClasses name it, whose definitions the add-on substitutes.
     substituted_controller: Option<&'static str>,
-}
-
-/// The state of an add-on in the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AddonStatus {
-    pub is_enabled: bool,
-    pub workloads: Vec<WorkloadStatus>,
-}
-
-/// How many pods of a Deployment, StatefulSet or DaemonSet are ready.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WorkloadStatus {
-    pub kind: String,
-    pub namespace: String,
-    pub name: String,
-    pub ready_pods: u64,
-    pub desired_pods: u64,
 }
 
 /// Why an add-on could not be enabled or disabled completely. The next attempt continues.
@@ -148,7 +133,7 @@ impl Addon {
         Ok(kept_objects)
     }
 
-    pub async fn status(&self, client: &ApiClient) -> Result<AddonStatus, ApiError> {
+    pub async fn status(&self, client: &ApiClient) -> Result<AddonInfo, ApiError> {
         let mut objects = self.source(client, self.name).applied_objects().await?;
         if let Some(name) = self.former_name.filter(|_| objects.is_none()) {
             objects = self.source(client, name).applied_objects().await?;
@@ -159,7 +144,12 @@ impl Addon {
         for id in objects.into_iter().flatten().filter(|id| id.group() == "apps") {
             workloads.push(read_workload_status(&mut kinds, id).await?);
         }
-        Ok(AddonStatus { is_enabled, workloads })
+        Ok(AddonInfo {
+            name: self.name.to_owned(),
+            description: self.description.to_owned(),
+            enabled: is_enabled,
+            workloads,
+        })
     }
 
     fn source(&self, client: &ApiClient, name: &str) -> ManifestSource {
@@ -190,11 +180,11 @@ pub async fn update_enabled_addons(client: &ApiClient, settings: AddonSettings) 
     AddonError::from_problems(problems)
 }
 
-async fn read_workload_status(kinds: &mut KindResolver, id: ObjectId) -> Result<WorkloadStatus, ApiError> {
+async fn read_workload_status(kinds: &mut KindResolver, id: ObjectId) -> Result<AddonWorkload, ApiError> {
     let object = kinds.find_object(&id).await?;
     let (ready_pods, desired_pods) = object.as_ref().map_or((0, 1), count_pods);
     let namespace = id.namespace_or_default().to_owned();
-    Ok(WorkloadStatus { kind: id.kind, namespace, name: id.name, ready_pods, desired_pods })
+    Ok(AddonWorkload { kind: id.kind, namespace, name: id.name, ready_pods, desired_pods })
 }
 
 /// Returns how many pods of a workload are ready, and how many it should have.

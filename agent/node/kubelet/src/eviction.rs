@@ -24,6 +24,7 @@ use crate::state_machine::types::PodFailure;
 mod config;
 pub(crate) mod disk_usage;
 pub(crate) mod ephemeral_storage;
+pub(crate) mod image_commands;
 pub(crate) mod image_gc;
 pub(crate) mod image_usage;
 mod message;

@@ -1,6 +1,6 @@
 //! The master of two nodes dies, and the worker continues with its copies.
 
-use agent_socket::{VolumeList, VolumeRequest};
+use agent_socket::{VolumeList, VolumeQuery};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 use tests::TestCluster;
@@ -37,7 +37,7 @@ fn wait_for_starts(cluster: &TestCluster, name: &str, expected: &str) {
 
 fn wait_for_list(cluster: &TestCluster, condition: &str, is_met: impl Fn(&VolumeList) -> bool) -> VolumeList {
     cluster.wait_until_ok(condition, |cluster| {
-        let list: VolumeList = cluster.call_agent(2, "/volumes", &VolumeRequest::List)?;
+        let list: VolumeList = cluster.call_agent(2, &VolumeQuery::List)?;
         if is_met(&list) { Ok(list) } else { Err(format!("{list:#?}")) }
     })
 }

@@ -268,6 +268,7 @@ fn classify_failure(code: Option<i32>, messages: &str) -> FailureCause {
         Some(11) => FailureCause::Locked,
         Some(12) => FailureCause::WrongPassword,
         _ if has_any(&["bucket does not exist"]) => FailureCause::RepositoryMissing,
+        _ if has_any(&["Permission denied ("]) => FailureCause::SshKeyRefused,
         _ if is_target_full(messages) => FailureCause::TargetFull,
         _ if has_any(&["no space left on device"]) => FailureCause::NodeDiskFull,
         _ if has_any(&["repository contains errors", "invalid data returned"]) => FailureCause::Damaged,

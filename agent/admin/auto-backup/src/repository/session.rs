@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use agent_socket::BackupSnapshot;
+use agent_socket::{BackupSnapshot, ProgressReporter};
 use futures::StreamExt;
 use local_volumes::PeerStream;
 use tokio::net::{UnixListener, UnixStream};
@@ -57,9 +57,12 @@ impl ResticHost {
     pub async fn list_snapshots(
         &self,
         key: &RecoveryKey,
-        warn: impl Fn(String),
+        progress: &ProgressReporter,
     ) -> Result<Vec<BackupSnapshot>> {
-        Ok(self.run_session(key, "bramble", self, ResticSession::list_snapshots).await?.into_snapshots(warn))
+        Ok(self
+            .run_session(key, "bramble", self, ResticSession::list_snapshots)
+            .await?
+            .into_snapshots(progress))
     }
 
     /// Returns a backup of the state in the format of `kube-config backup`.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FailureCause {
     TargetUnreachable,
+    SshKeyRefused,
     RepositoryMissing,
     TargetNodeSilent,
     OwnStorage,
@@ -44,6 +45,10 @@ impl FailureCause {
             Self::TargetUnreachable => (
                 "the target is absent or refuses access",
                 "Connect the disk or start the server, and check the credentials.",
+            ),
+            Self::SshKeyRefused => (
+                "the server does not accept the SSH key of the backups",
+                "Type `kube-config auto-backup enable TARGET`, which shows how to give the key to the server.",
             ),
             Self::RepositoryMissing => (
                 "the target has no repository",

@@ -1,6 +1,6 @@
 //! The tags of snapshots, and the choice of a snapshot to restore.
 
-use agent_socket::BackupSnapshot;
+use agent_socket::{BackupSnapshot, ProgressReporter};
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
@@ -30,11 +30,10 @@ pub(crate) struct SnapshotList {
 
 impl SnapshotList {
     /// A damaged snapshot must not prevent the restore of the other snapshots.
-    pub(crate) fn into_snapshots(self, warn: impl Fn(String)) -> Vec<BackupSnapshot> {
+    pub(crate) fn into_snapshots(self, progress: &ProgressReporter) -> Vec<BackupSnapshot> {
         if self.is_incomplete {
-            warn(
-                "warning: some backups are damaged and are left out. They may be the newest ones".to_owned(),
-            );
+            progress
+                .report("warning: some backups are damaged and are left out. They may be the newest ones");
         }
         self.snapshots
     }

@@ -2,6 +2,7 @@
 
 use agent_socket::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, BackupSnapshot, ClaimBackupStatus,
+    ProgressReporter,
 };
 use api_client::ResourceApi;
 use jiff::Timestamp;
@@ -11,8 +12,8 @@ use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
+use super::BackupService;
 use super::connections::{LeaderRequest, NodeRequest};
-use super::{BackupService, ProgressLines};
 use crate::error::{AutoBackupError, Result};
 use crate::repository::process::ResticSession;
 use crate::rules::claims::{ClaimDecision, PlannedClaim};
@@ -32,7 +33,7 @@ impl BackupService {
         &self,
         sender: &str,
         request: LeaderRequest,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<Value> {
         use AutoBackupRequest::{Check, Disable, Enable, Key, List, Run, Status};
         use LeaderRequest::{Command, ContinueAfterRestore, Download, ListForRestore};
@@ -165,7 +166,7 @@ impl BackupService {
     async fn download_on_node(&self, snapshot: BackupSnapshot, volume: &str, node: &str) -> Result<String> {
         let (target, time) = (self.read_settings()?.target, Timestamp::from_second(snapshot.time).ok());
         let request = NodeRequest::DownloadVolume { target, volume: volume.to_owned(), snapshot };
-        let name = self.ask_node(node, request, &drop).await?;
+        let name = self.ask_node(node, request, &ProgressReporter::silent()).await?;
         // A restored state is older than the backups of its volumes.
         self.change_backup_time(volume, |present| present.max(time)).await?;
         Ok(name)

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use agent_socket::{AutoBackupRequest, BackupSnapshot};
+use agent_socket::{AutoBackupRequest, BackupSnapshot, ProgressReporter};
 use futures::future::BoxFuture;
 use local_volumes::PeerStream;
 use serde::de::DeserializeOwned;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
-use super::{BackupService, ProgressLines};
+use super::BackupService;
 use crate::error::{AutoBackupError, Result};
 use crate::repository::directory::RepositoryDirectory;
 use crate::repository::process::ResticSession;
@@ -90,7 +90,10 @@ impl RepositoryNode for NodeOfTarget<'_> {
         if node == service.cluster.own_name() {
             return service.host.connect(location).await;
         }
-        match service.exchange(node, FirstMessage::OpenRepository(location.clone()), &drop).await {
+        match service
+            .exchange(node, FirstMessage::OpenRepository(location.clone()), &ProgressReporter::silent())
+            .await
+        {
             Ok((_, connection)) => Ok(Box::new(connection)),
             Err(error @ AutoBackupError::Connection { .. }) => {
                 Err(FailureCause::TargetNodeSilent.with_detail(error.to_string()).into())
@@ -132,7 +135,7 @@ impl BackupService {
         connection: &mut NodeConnection,
     ) -> io::Result<Result<Value>> {
         let (sender, mut lines) = mpsc::unbounded_channel();
-        let progress = move |line| drop(sender.send(json!(NodeReply::Progress(line))));
+        let progress = ProgressReporter::new(move |line| drop(sender.send(json!(NodeReply::Progress(line)))));
         let mut work = self.execute(node, request, &progress);
         let result = loop {
             tokio::select! {
@@ -152,7 +155,7 @@ impl BackupService {
         &'a self,
         sender: &'a str,
         request: NodeRequest,
-        progress: ProgressLines<'a>,
+        progress: &'a ProgressReporter,
     ) -> BoxFuture<'a, Result<Value>> {
         Box::pin(async move {
             Ok(match request {
@@ -213,7 +216,7 @@ impl BackupService {
         &self,
         node: &str,
         request: NodeRequest,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<T> {
         let result = match node == self.cluster.own_name() {
             true => self.execute(node, request, progress).await?,
@@ -226,7 +229,7 @@ impl BackupService {
         &self,
         node: &str,
         message: FirstMessage,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<(Value, NodeConnection)> {
         let connection_error = |source| AutoBackupError::Connection { node: node.to_owned(), source };
         let mut connection = BufReader::new(self.cluster.connect(node).await.map_err(connection_error)?);
@@ -236,7 +239,7 @@ impl BackupService {
         write_message(&mut connection, json!(message)).await.map_err(connection_error)?;
         loop {
             match read_message(&mut connection).await.map_err(connection_error)? {
-                NodeReply::Progress(line) => progress(line),
+                NodeReply::Progress(line) => progress.report(line),
                 NodeReply::Done(result) => return Ok((result, connection)),
                 NodeReply::Failed(failure) => return Err(failure.into()),
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use agent_socket::ProgressReporter;
 use api_client::{ApiClient, ResourceApi};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -13,8 +14,8 @@ use serde_json::json;
 use tokio::sync::MutexGuard;
 use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_revision, read_backup_time};
 
+use super::BackupService;
 use super::connections::NodeRequest;
-use super::{BackupService, ProgressLines};
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::repository::process::ResticSession;
 use crate::rules::claims::{ClaimDecision, PlannedClaim, plan_claims};
@@ -39,7 +40,8 @@ impl BackupService {
             let Some(period) = self.find_due_period() else { continue };
             let lateness = period.now.duration_since(period.due_at).unsigned_abs();
             if started_at.elapsed() >= lateness.min(START_DELAY)
-                && let Err(error) = self.run_interruptibly(&drop, Box::pin(self.run_due_work())).await
+                && let Err(error) =
+                    self.run_interruptibly(&ProgressReporter::silent(), Box::pin(self.run_due_work())).await
             {
                 tracing::warn!(error = sys::format_error_chain(&error), "cannot complete backup");
             }
@@ -64,7 +66,7 @@ impl BackupService {
     async fn run_due_work(&self) -> Result<()> {
         // A user's backup can have ended while this one has waited.
         let Some(period) = self.find_due_period() else { return Ok(()) };
-        let result = self.back_up(Some(period), &drop).await;
+        let result = self.back_up(Some(period), &ProgressReporter::silent()).await;
         let record = self.read_record();
         let needs_check = match &record.failure {
             Some(failure) => failure.cause == FailureCause::TargetFull && !period.contains(record.checked_at),
@@ -73,16 +75,16 @@ impl BackupService {
         if needs_check { result.and(self.check_and_prune().await) } else { result }
     }
 
-    pub(super) async fn lock_repository(&self, progress: ProgressLines<'_>) -> MutexGuard<'_, ()> {
+    pub(super) async fn lock_repository(&self, progress: &ProgressReporter) -> MutexGuard<'_, ()> {
         if self.repository_lock.try_lock().is_err() {
-            progress("Waiting for the backup or the restore that is running".to_owned());
+            progress.report("Waiting for the backup or the restore that is running");
         }
         self.repository_lock.lock().await
     }
 
     pub(super) async fn run_interruptibly<T>(
         &self,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
         work: BoxFuture<'_, Result<T>>,
     ) -> Result<T> {
         let run = async {
@@ -99,7 +101,7 @@ impl BackupService {
     pub(super) async fn back_up(
         &self,
         finished_period: Option<BackupPeriod>,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<()> {
         let (target, mut record, started_at) =
             (self.read_settings()?.target, self.read_record(), Instant::now());
@@ -124,9 +126,9 @@ impl BackupService {
         target: &BackupTarget,
         record: &mut BackupRecord,
         finished_period: Option<BackupPeriod>,
-        progress: ProgressLines<'_>,
+        progress: &ProgressReporter,
     ) -> Result<()> {
-        progress("Saving the cluster's state".to_owned());
+        progress.report("Saving the cluster's state");
         self.remove_stale_locks(target).await?;
         let state = self.cluster.export_state().await.map_err(io_error("export the cluster's state"))?;
         let origin =
@@ -143,19 +145,19 @@ impl BackupService {
             let has_failed = record.claim_failures.remove(&name).is_some();
             let result = match decision {
                 ClaimDecision::LeaveOut(reason) => {
-                    progress(format!("Leaving out {name}: {reason}"));
+                    progress.report(format!("Leaving out {name}: {reason}"));
                     Ok(())
                 }
                 ClaimDecision::Report(cause) => Err(cause.into()),
                 _ if !has_failed && finished_period.is_some_and(|period| period.contains(saved_at)) => Ok(()),
                 ClaimDecision::Save { volume, node } => {
-                    progress(format!("Saving {name} on {node}"));
+                    progress.report(format!("Saving {name} on {node}"));
                     self.save_volume(target, &origin, &volume, &node).await
                 }
             };
             let Err(failure) = result.map_err(|error| error.to_failure()) else { continue };
             tracing::warn!(claim = name, error = %failure, "cannot back up claim");
-            progress(format!("error: cannot save {name}: {failure}"));
+            progress.report(format!("error: cannot save {name}: {failure}"));
             record.claim_failures.insert(name, failure.clone());
             if failure.cause == FailureCause::TargetFull {
                 return Err(failure.into());
@@ -178,7 +180,7 @@ impl BackupService {
             target: target.clone(),
             volume: volume.to_owned(),
         };
-        self.ask_node::<()>(node, request, &drop).await?;
+        self.ask_node::<()>(node, request, &ProgressReporter::silent()).await?;
         self.change_backup_time(volume, |_| Some(origin.time)).await
     }
 
@@ -207,7 +209,10 @@ impl BackupService {
         let (nodes, mut are_all_stale) = (self.cluster.trusted_nodes(), true);
         for owner in owners {
             are_all_stale &= match nodes.iter().find(|node| owner.starts_with(&self.lock_owner(node))) {
-                Some(node) => self.ask_node::<()>(node, NodeRequest::WaitForRestic, &drop).await.is_ok(),
+                Some(node) => self
+                    .ask_node::<()>(node, NodeRequest::WaitForRestic, &ProgressReporter::silent())
+                    .await
+                    .is_ok(),
                 None => false,
             };
         }

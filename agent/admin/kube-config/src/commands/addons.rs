@@ -2,26 +2,25 @@
 
 use std::path::Path;
 
-use agent_socket::{AddonInfo, AddonRequest};
+use agent_socket::{AddonInfo, AddonQuery, AddonRequest};
 use anyhow::Result;
 
 use crate::agent_request::post_to_agent;
 use crate::output::json::print_json;
 
 pub(crate) async fn enable(names: &[String], socket: &Path) -> Result<()> {
-    post_to_agent(socket, "/addons", &AddonRequest::Enable { names: names.to_vec() }).await?;
+    post_to_agent(socket, &AddonRequest::Enable { names: names.to_vec() }).await?;
     Ok(())
 }
 
 pub(crate) async fn disable(names: &[String], socket: &Path) -> Result<()> {
-    post_to_agent(socket, "/addons", &AddonRequest::Disable { names: names.to_vec() }).await?;
+    post_to_agent(socket, &AddonRequest::Disable { names: names.to_vec() }).await?;
     Ok(())
 }
 
 /// Prints all add-ons with their state, as a table or as one JSON document.
 pub(crate) async fn list(json: bool, socket: &Path) -> Result<()> {
-    let result = post_to_agent(socket, "/addons", &AddonRequest::List).await?;
-    let addons: Vec<AddonInfo> = serde_json::from_value(result)?;
+    let addons = post_to_agent(socket, &AddonQuery::List).await?;
     if json {
         return Ok(print_json(&addons)?);
     }

@@ -94,8 +94,7 @@ async fn request_addresses(
     change: Option<FloatingAddressRequest>,
 ) -> Result<FloatingAddressList> {
     let request = change.unwrap_or(FloatingAddressRequest::List);
-    let list: FloatingAddressList =
-        serde_json::from_value(post_to_agent(socket, "/floating-addresses", &request).await?)?;
+    let list = post_to_agent(socket, &request).await?;
     if let Some(warning) = &list.warning {
         eprintln!("warning: {warning}");
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use agent_socket::{AgentRequestError, BackupRequest, RestoreRequest, call_agent, describe_age};
+use agent_socket::{AgentRequestError, BackupRequest, RestoreRequest, describe_age};
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -22,7 +22,7 @@ use jiff::Timestamp;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;
 
-use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
+use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
 use crate::commands::install;
 use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{check_archive_output, write_new_file};
@@ -105,9 +105,7 @@ pub(crate) async fn run_backup(
     let is_stdout = check_archive_output(&args.file, "backup", json)?;
     // The standard output may be the backup.
     let request = BackupRequest { volumes: args.volumes };
-    let response = call_agent(socket, "/backup", &request, |line| eprintln!("{line}")).await;
-    let response = response.map_err(AgentCommandError::from)?;
-    let archive = BASE64.decode(response.as_str().unwrap_or_default())?;
+    let archive = BASE64.decode(fetch_from_agent(socket, &request).await?)?;
     let (unreadable_records, manifest) = {
         let backup = StateBackup::read(&mut &*archive)?;
         (verify(&backup)?, backup.manifest)
@@ -210,7 +208,7 @@ pub(crate) async fn run_restore(
         bail!("this node is in a cluster already, but {fault}");
     }
     ensure!(
-        args.only_volumes || info.role == "none",
+        args.only_volumes || !info.role.is_in_cluster(),
         "this node is in a cluster already (as {}): kube-config disable-node takes it out and deletes its state",
         info.node
     );
@@ -240,8 +238,8 @@ pub(crate) async fn run_restore(
         replaced_node: args.replace.clone(),
         force: args.force,
     };
-    match post_to_agent(socket, "/restore", &request).await {
-        Ok(result) => println!("{}", result.as_str().unwrap_or_default()),
+    match post_to_agent(socket, &request).await {
+        Ok(result) => println!("{result}"),
         Err(error) => {
             if has_no_cluster_after(&error, socket).await {
                 restored_volumes.iter().try_for_each(|path| remove_directory(path))?;
@@ -256,7 +254,7 @@ pub(crate) async fn run_restore(
 /// restored volumes.
 async fn has_no_cluster_after(error: &AgentCommandError, socket: &Path) -> bool {
     matches!(error, AgentCommandError::Request(AgentRequestError::Failed(_)))
-        && request_agent_info(socket).await.is_ok_and(|info| info.role == "none")
+        && request_agent_info(socket).await.is_ok_and(|info| !info.role.is_in_cluster())
 }
 
 fn open_backup(path: &Path) -> Result<Box<dyn BufRead>> {
@@ -384,7 +382,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("agent.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        let failure = AgentCommandError::Request(AgentRequestError::Failed("no kubeconfig".into()));
+        let failure = AgentCommandError::Request(AgentRequestError::Failed(
+            agent_socket::CommandErrorCode::Other.with_message("no kubeconfig"),
+        ));
         for (role, has_no_cluster) in [("none", true), ("master", false)] {
             let (result, ()) =
                 tokio::join!(has_no_cluster_after(&failure, &socket), answer_with_role(&listener, role));

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_socket::{AgentRequestError, call_agent};
+use agent_socket::{AgentRequestError, ReleaseDataRequest, call_agent};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use data_disk::{
@@ -241,8 +241,8 @@ fn describe_step(step: MoveStep) -> Option<&'static str> {
 }
 
 async fn request_stop(socket: &Path, data_dir: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
-    match call_agent(socket, "/release-data", &data_dir, |_| {}).await {
-        Ok(_) | Err(AgentRequestError::Connect { .. }) => Ok(()),
+    match call_agent(socket, &ReleaseDataRequest(data_dir.to_owned()), |_| {}).await {
+        Ok(()) | Err(AgentRequestError::Connect { .. }) => Ok(()),
         Err(AgentRequestError::IncompleteResponse(_)) => {
             // An agent that ends removes its socket. An earlier version does not know the request.
             sleep(POLL_INTERVAL).await;

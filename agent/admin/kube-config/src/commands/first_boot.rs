@@ -359,7 +359,7 @@ async fn load_images(root: &Path, socket: &Path) -> Result<()> {
     }
     for (_, name) in checksums.lines().filter_map(|line| line.split_once("  ")) {
         let path = root.join(IMAGES_DIRECTORY).join(name);
-        post_to_agent(socket, "/load", &LoadImagesRequest { path })
+        post_to_agent(socket, &LoadImagesRequest { path })
             .await
             .with_context(|| format!("loading {name}"))?;
     }
@@ -369,19 +369,17 @@ async fn load_images(root: &Path, socket: &Path) -> Result<()> {
 async fn enable_role(setup: &PendingSetup, socket: &Path) -> Result<()> {
     let Some(role) = setup.role else { return Ok(()) };
     // After a power cut, the node may have its role although the setup is still pending.
-    let has_role = request_agent_info(socket).await?.role != "none";
+    let has_role = request_agent_info(socket).await?.role.is_in_cluster();
     match role {
         _ if has_role => {}
         NodeRole::Master => {
             let request = EnableMasterRequest::default();
-            post_to_agent(socket, "/enable-master", &request).await.context("role")?;
+            post_to_agent(socket, &request).await.context("role")?;
         }
         NodeRole::Worker(master) => {
             let request =
                 EnableWorkerRequest { master, token: setup.token.clone(), no_vote: false, address: None };
-            post_to_agent(socket, "/enable-worker", &request)
-                .await
-                .with_context(|| format!("role = \"worker {master}\""))?;
+            post_to_agent(socket, &request).await.with_context(|| format!("role = \"worker {master}\""))?;
         }
     }
     if let Some(address) = setup.cluster_address {

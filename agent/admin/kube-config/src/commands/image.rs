@@ -5,10 +5,10 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{ImageCommand, LoadImagesRequest, NodeImage, describe_age};
+use agent_socket::{ImageCommand, ImageQuery, LoadImagesRequest, NodeImage, describe_age};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::agent_request::post_to_agent;
 use crate::output::json::print_json;
@@ -51,22 +51,22 @@ pub(crate) async fn run(command: &ImageSubcommand, socket: &Path, json: bool) ->
         ImageSubcommand::Pin { images } => ImageCommand::Pin { images: images.clone() },
         ImageSubcommand::Unpin { images } => ImageCommand::Unpin { images: images.clone() },
     };
-    post_to_agent(socket, "/image-command", &request).await?;
+    post_to_agent(socket, &request).await?;
     Ok(())
 }
 
 /// Loads an archive, or standard input if its name is `-`. Returns the agent's result.
-pub(crate) async fn load_archive(archive: &Path, socket: &Path) -> Result<Value> {
+pub(crate) async fn load_archive(archive: &Path, socket: &Path) -> Result<Vec<String>> {
     if archive == Path::new("-") {
         return load_standard_input(socket).await;
     }
     let path = std::fs::canonicalize(archive).with_context(|| archive.display().to_string())?;
-    Ok(post_to_agent(socket, "/load", &LoadImagesRequest { path }).await?)
+    Ok(post_to_agent(socket, &LoadImagesRequest { path }).await?)
 }
 
 /// Lets the agent read from a pipe of this process, because a temporary file would fill the memory or wear the card.
 /// Standard input itself may be a socket, which the agent cannot open through `/proc`.
-async fn load_standard_input(socket: &Path) -> Result<Value> {
+async fn load_standard_input(socket: &Path) -> Result<Vec<String>> {
     ensure!(
         !io::stdin().is_terminal(),
         "standard input is a terminal: try `docker save IMAGE | kube-config load -`"
@@ -75,7 +75,7 @@ async fn load_standard_input(socket: &Path) -> Result<Value> {
     let path = format!("/proc/{}/fd/{}", std::process::id(), reader.as_raw_fd());
     // After a failed read, the agent reports the incomplete archive.
     std::thread::spawn(move || io::copy(&mut io::stdin(), &mut writer));
-    let result = post_to_agent(socket, "/load", &LoadImagesRequest { path: path.clone().into() }).await;
+    let result = post_to_agent(socket, &LoadImagesRequest { path: path.clone().into() }).await;
     let loaded_images =
         result.map_err(|error| anyhow!(sys::format_error_chain(&error).replace(&path, "standard input")))?;
     // The agent does not read the padding after an archive. The program that writes it would fail with SIGPIPE.
@@ -84,11 +84,10 @@ async fn load_standard_input(socket: &Path) -> Result<Value> {
 }
 
 async fn list_images(socket: &Path, as_json: bool) -> Result<()> {
-    let images = post_to_agent(socket, "/image-command", &ImageCommand::List).await?;
+    let images = post_to_agent(socket, &ImageQuery::List).await?;
     if as_json {
         print_json(&json!({ "images": images }))?;
     } else {
-        let images: Vec<NodeImage> = serde_json::from_value(images)?;
         format_table(&images).iter().for_each(|line| println!("{line}"));
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{AgentInfo, ProblemList, call_agent, describe_age};
+use agent_socket::{AgentInfo, AgentRole, ProblemList, ProblemQuery, call_agent, describe_age};
 use anyhow::Result;
 use machine_monitor::NodeFault;
 use procfs::Current;
@@ -55,7 +55,7 @@ struct NodeInfo {
     kubernetes_version: String,
     node: String,
     addresses: Vec<IpAddr>,
-    role: String,
+    role: AgentRole,
     leader: Option<String>,
     voters: Vec<String>,
     problem: Option<String>,
@@ -124,7 +124,7 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
     match tokio::join!(request_agent_info(socket), request_problems(socket)) {
         (Ok(info), problems) => {
             print_node_info(&info);
-            if info.role != "none" {
+            if info.role.is_in_cluster() {
                 println!("\n{}", format_problems(problems.as_ref()));
             }
         }
@@ -135,8 +135,8 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
 
 /// Returns `None` if the node does not run in a cluster, or if its agent is too old or too slow.
 async fn request_problems(socket: &Path) -> Option<ProblemList> {
-    let response = timeout(PROBLEM_LIST_TIMEOUT, call_agent(socket, "/problems", &(), |_| {})).await;
-    serde_json::from_value(response.ok()?.ok()?).ok()
+    let response = timeout(PROBLEM_LIST_TIMEOUT, call_agent(socket, &ProblemQuery, |_| {})).await;
+    response.ok()?.ok()
 }
 
 fn format_problems(list: Option<&ProblemList>) -> String {
@@ -220,7 +220,7 @@ fn print_node_info(info: &AgentInfo) {
     let addresses: Vec<String> = info.addresses.iter().map(ToString::to_string).collect();
     println!("address: {}", if addresses.is_empty() { "unknown".into() } else { addresses.join(" ") });
     println!("role: {}", info.role);
-    if info.role != "none" {
+    if info.role.is_in_cluster() {
         println!(
             "leader: {}",
             info.leader.as_deref().unwrap_or("none: a majority of the voters is unreachable")

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use agent_socket::{NotificationFormat, NotifyRequest, NotifyStatus};
+use agent_socket::{NotificationFormat, NotifyRequest};
 use anyhow::{Context, Result};
 use clap::Args;
 
@@ -40,7 +40,7 @@ pub async fn run(args: &NotifyArgs, socket: &Path, json: bool) -> Result<()> {
         NotifyArgs { remove: true, .. } => NotifyRequest::Remove,
         _ => NotifyRequest::Show,
     };
-    let status: NotifyStatus = serde_json::from_value(post_to_agent(socket, "/notify", &request).await?)?;
+    let status = post_to_agent(socket, &request).await?;
     if json {
         return Ok(print_json(&status)?);
     }

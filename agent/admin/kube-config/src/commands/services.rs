@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use agent_socket::ServiceListener;
+use agent_socket::{ServiceListener, ServiceQuery};
 use anyhow::Result;
 use serde_json::json;
 
@@ -11,12 +11,11 @@ use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
 pub(crate) async fn list_services(socket: &Path, as_json: bool) -> Result<()> {
-    let services = post_to_agent(socket, "/services", &()).await?;
+    let services = post_to_agent(socket, &ServiceQuery).await?;
     if as_json {
         print_json(&json!({ "services": services }))?;
     } else {
-        let listeners: Vec<ServiceListener> = serde_json::from_value(services)?;
-        format_table(&listeners).iter().for_each(|line| println!("{line}"));
+        format_table(&services).iter().for_each(|line| println!("{line}"));
     }
     Ok(())
 }

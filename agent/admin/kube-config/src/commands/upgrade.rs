@@ -158,7 +158,7 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path) -> Result<()> {
     let keys = TrustedKeys::load_directory(&args.keys)
         .context("to upgrade cards, this node needs the public key of their updates")?;
     let info = request_agent_info(socket).await?;
-    if info.role == "none" {
+    if !info.role.is_in_cluster() {
         bail!("this node is in no cluster");
     }
     let cluster_upgrade = ClusterUpgrade {

@@ -6,7 +6,9 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary};
+use agent_socket::{
+    ClaimName, OwnVolumeQuery, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
+};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use resources::values::time::format_human_duration;
@@ -16,7 +18,6 @@ use crate::agent_request::post_to_agent;
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
-const ROUTE: &str = "/volumes";
 /// `disable-node` has its own messages for a cluster that does not answer.
 const OWN_VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -93,7 +94,7 @@ fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
 
 pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool) -> Result<()> {
     let request = match command {
-        VolumeSubcommand::Ls => VolumeRequest::List,
+        VolumeSubcommand::Ls => return list_volumes(socket, as_json).await,
         VolumeSubcommand::Move { claim, node } => {
             VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
         }
@@ -111,24 +112,26 @@ pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
         }
         VolumeSubcommand::Restore { claim, at, node } => {
-            VolumeRequest::Restore { claim: claim.clone(), at: at.clone(), node: node.clone() }
+            let request =
+                VolumeRestoreRequest::Restore { claim: claim.clone(), at: at.clone(), node: node.clone() };
+            return Ok(post_to_agent(socket, &request).await?);
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },
     };
-    let result = post_to_agent(socket, ROUTE, &request).await;
+    Ok(post_to_agent(socket, &request).await?)
+}
+
+async fn list_volumes(socket: &Path, as_json: bool) -> Result<()> {
+    let result = post_to_agent(socket, &VolumeQuery::List).await;
     if result.is_err()
-        && matches!(command, VolumeSubcommand::Ls)
         && let Err(error) = own_data::print_own_data()
     {
         eprintln!("warning: cannot list the data on this node: {error:#}");
     }
-    let result = result?;
-    match command {
-        VolumeSubcommand::Ls if as_json => print_json(&result)?,
-        VolumeSubcommand::Ls => {
-            format_list(&serde_json::from_value(result)?).iter().for_each(|line| println!("{line}"))
-        }
-        _ => {}
+    if as_json {
+        print_json(&result?)?;
+    } else {
+        format_list(&result?).iter().for_each(|line| println!("{line}"));
     }
     Ok(())
 }
@@ -140,10 +143,9 @@ pub(crate) async fn offer_to_move_own_volumes(
     as_json: bool,
 ) -> Result<()> {
     let response =
-        tokio::time::timeout(OWN_VOLUMES_TIMEOUT, post_to_agent(socket, ROUTE, &VolumeRequest::ListOwn))
-            .await;
+        tokio::time::timeout(OWN_VOLUMES_TIMEOUT, post_to_agent(socket, &OwnVolumeQuery::ListOwn)).await;
     let claims: Vec<ClaimName> = match response {
-        Ok(Ok(claims)) => serde_json::from_value(claims)?,
+        Ok(Ok(claims)) => claims,
         Ok(Err(error)) if is_confirmed => return Err(error.into()),
         Err(_) if is_confirmed => bail!("cannot move the volumes: the cluster does not answer"),
         _ => return Ok(()),
@@ -156,9 +158,7 @@ pub(crate) async fn offer_to_move_own_volumes(
         claims.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     );
     if is_confirmed || (!as_json && io::stdin().is_terminal() && ask_for_move()?) {
-        post_to_agent(socket, ROUTE, &VolumeRequest::MoveOwn)
-            .await
-            .context("the node stays in its cluster")?;
+        post_to_agent(socket, &VolumeRequest::MoveOwn).await.context("the node stays in its cluster")?;
     } else {
         println!(
             "They stay on its disk (disable-node --move-volumes moves them). Their pods cannot run elsewhere, unless a \

@@ -230,7 +230,7 @@ async fn addons_are_enabled_updated_and_disabled() {
     let server = TestApiServer::new().await;
     let client = server.api.in_process_client(User::admin());
     let addon = Addon::find("monitoring").unwrap();
-    assert!(!addon.status(&client).await.unwrap().is_enabled);
+    assert!(!addon.status(&client).await.unwrap().enabled);
     addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
     let status = addon.status(&client).await.unwrap();
     let workloads: Vec<_> =
@@ -246,7 +246,7 @@ async fn addons_are_enabled_updated_and_disabled() {
     addon.enable(&client, AddonSettings { status_port: 8081 }).await.unwrap();
     server.get(path).await.expect_code(200);
     assert!(addon.disable(&client).await.unwrap().is_empty());
-    assert!(!addon.status(&client).await.unwrap().is_enabled);
+    assert!(!addon.status(&client).await.unwrap().enabled);
     server.get(path).await.expect_failure(404);
     let sleep = Addon::find("sleep").unwrap();
     sleep.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();

@@ -96,7 +96,7 @@ async fn former_addon_is_updated_with_its_middlewares() {
     enable_former_addon(&client).await;
     create_middleware(&server).await;
     assert_eq!(install_chart(&client).await.unwrap_err().status_code(), Some(409));
-    assert!(addon.status(&client).await.unwrap().is_enabled);
+    assert!(addon.status(&client).await.unwrap().enabled);
     update_enabled_addons(&client, SETTINGS).await.unwrap();
     ResourceApi::<CustomResourceDefinition>::all(client.clone())
         .get("ingressroutes.traefik.io")
@@ -117,5 +117,5 @@ async fn former_addon_can_be_disabled() {
     let (addon, client) = (Addon::find("traefik").unwrap(), server.api.in_process_client(User::admin()));
     enable_former_addon(&client).await;
     assert!(addon.disable(&client).await.unwrap().is_empty());
-    assert!(!addon.status(&client).await.unwrap().is_enabled);
+    assert!(!addon.status(&client).await.unwrap().enabled);
 }

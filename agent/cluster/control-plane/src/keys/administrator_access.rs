@@ -7,10 +7,11 @@ use anyhow::{Context, Result};
 use api_client::ApiClient;
 use axum::body::Body;
 use cluster::key_sync::{KeySyncRequest, KeySyncResponse};
-use cluster::pki::{self, CertificateAndKey, MASTERS_GROUP};
+use cluster::pki::{self, CertificateAndKey};
 use http::Request;
 use sys::unix_now;
 
+use crate::keys::administrator_kubeconfig::create_administrator;
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
@@ -31,14 +32,27 @@ impl AdministratorAccess {
         let credentials = self.tls.credentials.borrow().clone();
         // The leader also needs a certificate, for requests after it has lost its leadership.
         let administrator = match self.client.is_leading() {
-            true => ClusterCas::load(&self.cluster_keys.kv)?
-                .signing_authority()?
-                .with_limited_lifetime(unix_now())
-                .create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?,
+            true => sign_certificate(&ClusterCas::load(&self.cluster_keys.kv)?)?,
             false => self.request_certificate(&credentials).await?,
         };
         let tls = pki::tls_client_config(&credentials.trusted_cas, &administrator, &[b"h2"])?;
         Ok(ApiClient::new(self.client.for_administrator(tls)))
+    }
+
+    /// Returns `None` if this node has no replica, or if the CA was replaced since this node last voted.
+    pub(crate) fn load_current_cas(&self) -> Option<ClusterCas> {
+        let cas = ClusterCas::load(&self.cluster_keys.kv).ok()?;
+        let trusted_cas = pki::ca_ids(&self.tls.credentials.borrow().trusted_cas);
+        trusted_cas.contains(&cas.signing_authority().ok()?.id()).then_some(cas)
+    }
+
+    /// Returns the trusted CAs and an administrator's certificate. A node with a replica needs no leader for them.
+    pub(crate) async fn sign_or_request_certificate(&self) -> Result<(String, CertificateAndKey)> {
+        if let Some(cas) = self.load_current_cas() {
+            return Ok((cas.trusted_certificates(), sign_certificate(&cas)?));
+        }
+        let credentials = self.tls.credentials.borrow().clone();
+        Ok((credentials.trusted_cas.clone(), self.request_certificate(&credentials).await?))
     }
 
     async fn request_certificate(&self, credentials: &NodeCredentials) -> Result<CertificateAndKey> {
@@ -55,4 +69,8 @@ impl AdministratorAccess {
             "this node was added with --no-vote, so it cannot get an administrator's certificate: run this on another node",
         )
     }
+}
+
+fn sign_certificate(cas: &ClusterCas) -> Result<CertificateAndKey> {
+    create_administrator(&cas.signing_authority()?.with_limited_lifetime(unix_now()))
 }

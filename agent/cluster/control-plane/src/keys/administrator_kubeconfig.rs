@@ -31,7 +31,8 @@ pub fn create_administrator_kubeconfig(
         cluster_server.map_or_else(|| node_server.clone(), |server| format!("https://{server}"));
     let contexts = &[(DEFAULT_CONTEXT, default_server.as_str()), (NODE_CONTEXT, &node_server)];
     // Nothing renews this kubeconfig, so a certificate of the old CA would stop working at the end of a rotation.
-    create_kubeconfig(cas, &cas.newest_authority()?, contexts)
+    let administrator = create_administrator(&cas.newest_authority()?)?;
+    Ok(render_kubeconfig(contexts, &cas.trusted_certificates(), &administrator))
 }
 
 /// Writes a new administrator kubeconfig to the node's data directory.
@@ -41,19 +42,23 @@ pub fn write_administrator_kubeconfig(
     api_address: SocketAddr,
 ) -> Result<()> {
     let authority = cas.signing_authority()?.with_limited_lifetime(unix_now());
-    let kubeconfig =
-        create_kubeconfig(cas, &authority, &[(DEFAULT_CONTEXT, &format!("https://{api_address}"))])?;
-    let _write_guard = WRITE_LOCK.lock();
-    files.save_kubeconfig(&kubeconfig)
+    let administrator = create_administrator(&authority)?;
+    write_kubeconfig(files, api_address, &cas.trusted_certificates(), &administrator)
 }
 
-fn create_kubeconfig(
-    cas: &ClusterCas,
-    authority: &CertificateAuthority,
-    contexts: &[(&str, &str)],
-) -> Result<String> {
-    let administrator = authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?;
-    Ok(render_kubeconfig(contexts, &cas.trusted_certificates(), &administrator))
+pub(crate) fn write_kubeconfig(
+    files: &NodeFiles,
+    api_address: SocketAddr,
+    trusted_cas: &str,
+    administrator: &CertificateAndKey,
+) -> Result<()> {
+    let server = format!("https://{api_address}");
+    let _write_guard = WRITE_LOCK.lock();
+    files.save_kubeconfig(&render_kubeconfig(&[(DEFAULT_CONTEXT, &server)], trusted_cas, administrator))
+}
+
+pub(crate) fn create_administrator(authority: &CertificateAuthority) -> Result<CertificateAndKey> {
+    Ok(authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?)
 }
 
 /// Renders a kubeconfig with a client certificate. Each context has a name and a server.

@@ -6,6 +6,7 @@ pub mod ca_rotation;
 pub mod certificate_renewal;
 pub mod cluster_keys;
 pub mod commands;
+pub(crate) mod credential_requests;
 pub mod csr_signer;
 pub mod maintenance;
 pub mod node_tls;

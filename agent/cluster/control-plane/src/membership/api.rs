@@ -32,6 +32,7 @@ use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::certificate_renewal;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::commands;
+use crate::keys::credential_requests::CredentialRequest;
 use crate::keys::serving_certificate::load_certificate_authority;
 use crate::membership::node_name::validate_node_name;
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
@@ -141,6 +142,7 @@ impl MembershipApi {
                 self.update_member(request, subject.as_ref(), &path).await
             }
             (&Method::POST, "certificates") => self.issue_certificates(request, subject.as_ref()).await,
+            (&Method::POST, "credentials") => self.issue_credentials(request, subject.as_ref()).await,
             (&Method::POST, "keys") => self.synchronize_keys(request, subject.as_ref()).await,
             (&Method::POST, "key-command") => {
                 self.execute_key_command(request, subject.as_ref(), status).await
@@ -322,6 +324,22 @@ impl MembershipApi {
         json_response(&result.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}")))?)
     }
 
+    async fn issue_credentials(
+        &self,
+        request: Request<Body>,
+        subject: Option<&CertificateSubject>,
+    ) -> Result<Response<Body>, HttpError> {
+        if !self.authenticate_member(subject)?.vote {
+            let text = "this node was added with --no-vote: run this command on another node";
+            return Err((StatusCode::FORBIDDEN, text.into()));
+        }
+        let body = read_request_body(request).await.map_err(|error| invalid_request("request", error))?;
+        let request: CredentialRequest =
+            serde_json::from_slice(&body).map_err(|error| invalid_request("request", error))?;
+        let result = request.issue(&self.inner.keys).await;
+        json_response(&result.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}")))?)
+    }
+
     /// Executes a command of an administrator.
     async fn execute_key_command(
         &self,
@@ -445,9 +463,9 @@ impl MembershipApi {
     fn find_join_secret(&self, token_id: &str) -> Result<String, HttpError> {
         let unknown_token_error = || {
             let text = if token_id == BAKED_TOKEN_ID {
-                "this cluster does not accept the cluster_secret of cards, because it was made without one or a node was revoked; use the token that kube-config token prints on the leader"
+                "this cluster does not accept the cluster_secret of cards, because it was made without one or a node was revoked; use the token that kube-config token prints in the cluster"
             } else {
-                "no such token; kube-config token on the leader prints a new one"
+                "no such token; kube-config token in the cluster prints a new one"
             };
             (StatusCode::FORBIDDEN, text.to_owned())
         };
@@ -461,7 +479,7 @@ impl MembershipApi {
         let stored_token: StoredJoinToken =
             serde_json::from_slice(&record.value).map_err(|e| internal_error(e.into()))?;
         if stored_token.is_expired(unix_now()) {
-            let text = "this token has expired; kube-config token on the leader prints a new one";
+            let text = "this token has expired; kube-config token in the cluster prints a new one";
             return Err((StatusCode::FORBIDDEN, text.into()));
         }
         Ok(stored_token.token.secret)

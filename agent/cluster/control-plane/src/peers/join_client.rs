@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use agent_socket::CommandErrorCode;
 use anyhow::{Context, Result, bail, ensure};
 use axum::body::Body;
 use base64::Engine;
@@ -117,7 +118,7 @@ impl JoinClient {
         if !head.status.is_success() {
             let text: String =
                 String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(300).collect();
-            bail!("{host} refuses: {text}");
+            bail!(CommandErrorCode::JoinRefused.with_message(format!("{host} refuses: {text}")));
         }
         Ok(body.to_vec())
     }

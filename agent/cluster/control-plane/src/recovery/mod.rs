@@ -4,6 +4,7 @@ pub mod backup_verification;
 pub mod cluster_restore;
 pub mod damaged_replica;
 pub mod incarnation;
+pub mod local_state;
 pub mod lost_storage_keys;
 pub mod offline_replica;
 pub mod state_backup;

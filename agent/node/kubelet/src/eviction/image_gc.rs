@@ -89,7 +89,7 @@ fn order_removable_images<'a>(images: &'a [Image], last_used: &HashMap<String, I
 /// Whether an image may be removed when no pod uses it. Pinned images are kept. An image that was loaded manually cannot
 /// be pulled again, so it is kept as long as it has a name. It loses its name when a different image with that name is
 /// loaded.
-pub fn is_image_collectable(image: &Image) -> bool {
+pub(crate) fn is_image_collectable(image: &Image) -> bool {
     !image.pinned && !is_manually_loaded(image)
 }
 

@@ -13,7 +13,7 @@ use crate::state_machine::pod_settings::namespaced_name;
 
 /// Returns the pods that use each image, as `NAMESPACE/NAME` by image ID. These are the pods whose containers exist,
 /// and those in `pods` that need the image for containers which have not started yet.
-pub async fn find_pods_by_image(
+pub(crate) async fn find_pods_by_image(
     runtime: &dyn ContainerRuntime,
     pods: &[Arc<Pod>],
 ) -> BTreeMap<String, BTreeSet<String>> {

@@ -5,18 +5,17 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, AutoRestoreRequest, BackupRetention,
-    BackupSnapshot, call_agent,
+    BackupSnapshot, CommandErrorCode,
 };
 use anyhow::{Context, Result};
 use auto_backup::format_local_time;
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use sys::format_size;
 
 use super::target::{SSH_KEY_PATH, describe_target, read_recovery_key};
-use crate::agent_request::{AgentCommandError, post_to_agent};
+use crate::agent_request::{fetch_from_agent, post_to_agent};
 use crate::commands::install;
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
@@ -76,15 +75,11 @@ struct EnableArgs {
     keep_monthly: Option<u16>,
 }
 
-/// Progress goes to the standard error, because users redirect the recovery key to a file.
-async fn request<T: DeserializeOwned>(socket: &Path, request: AutoBackupRequest) -> Result<T> {
-    let result = call_agent(socket, "/auto-backup", &request, |line| eprintln!("{line}")).await;
-    Ok(serde_json::from_value(result.map_err(AgentCommandError::from)?)?)
-}
+const UNEXPECTED_RESPONSE: &str = "the response of the leader lacks the result: try again";
 
 pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> Result<()> {
     match &args.command {
-        None => match request::<Option<AutoBackupStatus>>(socket, AutoBackupRequest::Status).await? {
+        None => match fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status() {
             status if as_json => print_json(&json!({"backups": status}))?,
             Some(status) => println!("{}", format_status(&status).join("\n")),
             None => {
@@ -93,7 +88,7 @@ pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> 
         },
         Some(AutoBackupSubcommand::Enable(args)) => enable(args, socket, as_json).await?,
         Some(AutoBackupSubcommand::Disable) => {
-            match request::<Option<String>>(socket, AutoBackupRequest::Disable).await? {
+            match fetch_from_agent(socket, &AutoBackupRequest::Disable).await?.into_recovery_key() {
                 Some(key) => {
                     eprintln!(
                         "Automatic backups are off. The existing backups stay, and only this key opens them:\n"
@@ -104,27 +99,32 @@ pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> 
             }
         }
         Some(AutoBackupSubcommand::Run) => {
-            request::<()>(socket, AutoBackupRequest::Run).await?;
+            fetch_from_agent(socket, &AutoBackupRequest::Run).await?;
             println!("The backup is complete");
         }
         Some(AutoBackupSubcommand::Check) => {
-            request::<()>(socket, AutoBackupRequest::Check).await?;
+            fetch_from_agent(socket, &AutoBackupRequest::Check).await?;
             println!("The check has found no damage, and the backups are thinned out");
         }
         Some(AutoBackupSubcommand::Ls) => {
-            match request::<Vec<BackupSnapshot>>(socket, AutoBackupRequest::List).await? {
+            match fetch_from_agent(socket, &AutoBackupRequest::List)
+                .await?
+                .into_snapshots()
+                .context(UNEXPECTED_RESPONSE)?
+            {
                 snapshots if as_json => print_json(&json!({"snapshots": snapshots}))?,
                 snapshots => println!("{}", format_snapshots(snapshots).join("\n")),
             }
         }
         Some(AutoBackupSubcommand::Key) => {
-            print_key(&request::<String>(socket, AutoBackupRequest::Key).await?, as_json)?
+            let response = fetch_from_agent(socket, &AutoBackupRequest::Key).await?;
+            print_key(&response.into_recovery_key().context(UNEXPECTED_RESPONSE)?, as_json)?
         }
         Some(AutoBackupSubcommand::Restore { key, at, address }) => {
             install::require_memory_controller()?;
             let request =
                 AutoRestoreRequest { key: read_recovery_key(key)?, at: at.clone(), address: *address };
-            post_to_agent(socket, "/auto-backup/restore", &request).await?;
+            post_to_agent(socket, &request).await?;
         }
     }
     Ok(())
@@ -148,13 +148,13 @@ async fn enable(args: &EnableArgs, socket: &Path, as_json: bool) -> Result<()> {
     let time_zone = TimeZone::system().iana_name().unwrap_or("UTC").to_owned();
     let changes =
         AutoBackupChanges { key, time: args.at.clone(), time_zone, keep_daily, keep_weekly, keep_monthly };
-    let key: String = request(socket, AutoBackupRequest::Enable(changes)).await.map_err(|error| {
-        match args.target.is_some() && error.to_string().contains("Permission denied (") {
+    let response = fetch_from_agent(socket, &AutoBackupRequest::Enable(changes)).await.map_err(|error| {
+        match args.target.is_some() && error.code() == Some(CommandErrorCode::SshKeyRefused) {
             true => anyhow::anyhow!(
                 "the server does not accept this node's key. Type `ssh-copy-id -i {SSH_KEY_PATH} USER@HOST`, or enter \
                  {SSH_KEY_PATH}.pub in the settings of your NAS. Then repeat this command"
             ),
-            false => error.context("nothing was changed"),
+            false => anyhow::Error::new(error).context("nothing was changed"),
         }
     })?;
     if has_target {
@@ -162,12 +162,13 @@ async fn enable(args: &EnableArgs, socket: &Path, as_json: bool) -> Result<()> {
             "Store these lines outside of the cluster, for example in your password manager. They are all that a restore \
              needs, and nothing can be restored without them:\n"
         );
-        print_key(&key, as_json)?;
+        print_key(&response.into_recovery_key().context(UNEXPECTED_RESPONSE)?, as_json)?;
     }
-    eprintln!("{}", describe_settings(&request(socket, AutoBackupRequest::Status).await?));
+    let status = fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status();
+    eprintln!("{}", describe_settings(&status.context(UNEXPECTED_RESPONSE)?));
     if has_target {
         eprintln!("The first backup begins now, and continues if you press Ctrl+C");
-        request::<()>(socket, AutoBackupRequest::Run)
+        fetch_from_agent(socket, &AutoBackupRequest::Run)
             .await
             .context("backups are on, but the first one has failed")?;
         eprintln!("The backup is complete");

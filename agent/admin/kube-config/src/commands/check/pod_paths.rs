@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use agent_socket::{PodPath, PodPathProbe, PodPathResult, PodTransport, call_agent};
+use agent_socket::{PodPath, PodPathProbe, PodPathQuery, PodPathResult, PodTransport, call_agent};
 
 use super::CheckResult;
 
 const NAME: &str = "pod paths";
 
 pub(super) async fn check_pod_paths(socket: &Path) -> Vec<CheckResult> {
-    let result = call_agent(socket, "/pod-paths", &(), |_| {}).await;
-    match result.and_then(|paths| Ok(serde_json::from_value::<Vec<PodPath>>(paths)?)) {
+    match call_agent(socket, &PodPathQuery, |_| {}).await {
         Ok(paths) => describe_paths(&paths),
         Err(error) => vec![CheckResult::unknown(NAME, format!("they cannot be tested: {error}"))],
     }

@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{ImageCommand, KubeconfigRequest, LoadImagesRequest, call_agent};
+use agent_socket::{ImageCommand, ImageQuery, KubeconfigRequest, LoadImagesRequest, call_agent};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_client::{ApiClient, ApiError};
 use http::{Method, Request, header};
@@ -88,7 +88,10 @@ async fn with_timeout<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
 impl<'a> WorkloadTest<'a> {
     async fn connect(settings: &AgentSettings, socket: &'a Path) -> Result<Self> {
         let info = request_agent_info(socket).await.map_err(|_| anyhow!("the agent does not answer"))?;
-        ensure!(info.role != "none", "this node is in no cluster: `kube-config enable-master` creates one");
+        ensure!(
+            info.role.is_in_cluster(),
+            "this node is in no cluster: `kube-config enable-master` creates one"
+        );
         let kubeconfig = settings.data_dir.join("kubeconfig");
         let api = if kubeconfig.exists() {
             api_client::client_from_kubeconfig(&kubeconfig)?
@@ -159,7 +162,7 @@ impl<'a> WorkloadTest<'a> {
         let directory = self.socket.parent().context("the agent's socket has no directory")?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(&create_image_archive()?)?;
-        call_agent(self.socket, "/load", &LoadImagesRequest { path: file.path().to_owned() }, |_| {}).await?;
+        call_agent(self.socket, &LoadImagesRequest { path: file.path().to_owned() }, |_| {}).await?;
         Ok(())
     }
 
@@ -168,11 +171,9 @@ impl<'a> WorkloadTest<'a> {
         let remove = ImageCommand::Remove { images: vec![IMAGE_NAME.to_owned()] };
         // The image is in use until the node has removed the containers.
         loop {
-            let images = call_agent(self.socket, "/image-command", &ImageCommand::List, |_| {}).await?;
-            let mut images = images.as_array().into_iter().flatten();
-            if !images
-                .any(|image| image["tags"].as_array().is_some_and(|tags| tags.contains(&json!(IMAGE_NAME))))
-                || call_agent(self.socket, "/image-command", &remove, |_| {}).await.is_ok()
+            let images = call_agent(self.socket, &ImageQuery::List, |_| {}).await?;
+            if !images.iter().any(|image| image.tags.iter().any(|tag| tag == IMAGE_NAME))
+                || call_agent(self.socket, &remove, |_| {}).await.is_ok()
             {
                 return Ok(());
             }
@@ -224,10 +225,10 @@ impl<'a> WorkloadTest<'a> {
 
 /// Asks the agent for a kubeconfig, which stays in memory.
 async fn client_with_temporary_kubeconfig(socket: &Path) -> Result<ApiClient> {
-    let text = call_agent(socket, "/kubeconfig", &KubeconfigRequest { print: true }, |_| {}).await?;
+    let text = call_agent(socket, &KubeconfigRequest { print: true }, |_| {}).await?;
     let mut file =
         std::fs::File::from(rustix::fs::memfd_create("kubeconfig", rustix::fs::MemfdFlags::CLOEXEC)?);
-    file.write_all(text.as_str().unwrap_or_default().as_bytes())?;
+    file.write_all(text.as_bytes())?;
     Ok(api_client::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
 }
 

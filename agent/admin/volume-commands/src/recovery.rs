@@ -10,10 +10,10 @@ use volume_rules::{
 };
 
 use super::inventory::{ClaimedVolume, SurveyQuery, survey_nodes};
-use super::{VolumeCommand, new_request_id};
+use super::{POLL_INTERVAL, VolumeCommand, new_request_id};
 
 /// A new leader gives the nodes time to find it, and only then marks a silent node as not ready.
-pub(super) const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
 const SURVEY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn kind_of(data: &NodeData) -> &'static str {
@@ -87,11 +87,23 @@ impl VolumeCommand<'_> {
         }
     }
 
+    /// Waits until a node that has just started is ready and answers.
+    pub async fn survey_with_node(&self, node: &str) -> Result<VolumeSurvey> {
+        let deadline = tokio::time::Instant::now() + NOT_READY_TIMEOUT;
+        while tokio::time::Instant::now() < deadline {
+            if self.find_ready_node(node).await.is_ok() {
+                let survey = survey_nodes(&self.client, SurveyQuery::History).await?;
+                if survey.silent_nodes.iter().all(|silent| silent != node) {
+                    return Ok(survey);
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        bail!("the node {node} is not ready: `kube-config info` says why")
+    }
+
     /// Waits until the volume's node answers or is not ready. Returns the volume as it is then.
-    pub(super) async fn survey_for_recovery(
-        &self,
-        claim: &ClaimName,
-    ) -> Result<(ClaimedVolume, VolumeSurvey)> {
+    pub async fn survey_for_recovery(&self, claim: &ClaimName) -> Result<(ClaimedVolume, VolumeSurvey)> {
         let (deadline, mut is_reported) = (tokio::time::Instant::now() + NOT_READY_TIMEOUT, false);
         loop {
             let owner = self.find_volume(claim).await?;
@@ -154,7 +166,7 @@ impl VolumeCommand<'_> {
         self.run_recovery(&owner, &survey, data).await
     }
 
-    pub(super) async fn run_recovery(
+    pub async fn run_recovery(
         &self,
         owner: &ClaimedVolume,
         survey: &VolumeSurvey,

@@ -140,7 +140,7 @@ impl VolumeCommand<'_> {
     }
 
     /// A claim that no pod uses has no volume yet. This selects a node for it, as the scheduler would.
-    pub(super) async fn bind_claim(&self, name: &ClaimName, node: &str) -> Result<()> {
+    pub async fn bind_claim(&self, name: &ClaimName, node: &str) -> Result<()> {
         let api = ResourceApi::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
         let deadline = tokio::time::Instant::now() + BINDING_TIMEOUT;
         loop {

@@ -17,7 +17,7 @@ use volume_rules::{
 /// A node may have to measure its volumes before it responds.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) struct ClaimedVolume {
+pub struct ClaimedVolume {
     pub claim: ClaimName,
     pub volume: LocalVolume,
     pub object: PersistentVolume,
@@ -25,7 +25,7 @@ pub(super) struct ClaimedVolume {
 
 impl ClaimedVolume {
     /// Fails if the volume has a transfer that a recovery must not replace.
-    pub(super) fn ensure_no_transfer(&self) -> Result<()> {
+    pub fn ensure_no_transfer(&self) -> Result<()> {
         match &self.volume.transfer {
             Some(transfer)
                 if !transfer.step.is_committed() && transfer.kind != TransferKind::AutomaticRecovery =>
@@ -39,7 +39,7 @@ impl ClaimedVolume {
         }
     }
 
-    pub(super) fn is_claim_gone(&self) -> bool {
+    pub fn is_claim_gone(&self) -> bool {
         let phase = self.object.status.as_ref().and_then(|status| status.phase.as_deref());
         phase == Some("Released") && self.volume.transfer.is_none()
     }
@@ -62,7 +62,7 @@ pub(super) fn is_former_copy(
         && !volumes.iter().any(|owner| !owner.is_claim_gone() && needs_copy(owner))
 }
 
-pub(super) async fn list_volumes(client: &ApiClient) -> Result<Vec<ClaimedVolume>> {
+pub async fn list_volumes(client: &ApiClient) -> Result<Vec<ClaimedVolume>> {
     let objects = ResourceApi::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
     let parse = |object: PersistentVolume| {
         let reference = object.spec.as_ref()?.claim_ref.clone().unwrap_or_default();

@@ -1,6 +1,7 @@
 //! The agent's part of `kube-config volume`. It asks the leader for a transfer with an annotation, and follows it.
+//!
+//! The state of a transfer is in the API, so the transfer continues after Ctrl+C or a power loss.
 
-mod backups;
 mod former_copies;
 mod inventory;
 mod recovery;
@@ -8,89 +9,31 @@ mod verification;
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, ProgressReporter, VolumeRequest, no_leader_fault};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use agent_socket::{ClaimName, ProgressReporter, VolumeList, VolumeRequest};
+use anyhow::{Context, Result, bail, ensure};
 use api_client::node::is_node_ready;
 use api_client::{ApiClient, ResourceApi};
-use bramble_control_plane::state::member_roster::MemberRoster;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use resources::rules::storage::bound_volume_name;
-use serde_json::{Value, json};
+use serde_json::json;
 use volume_rules::{
     INITIAL_REVISION_ANNOTATION, LocalVolume, TransferKind, TransferStep, VolumeChange, VolumeTransfer,
     choose_copy_node, initial_revision, is_ephemeral_claim,
 };
 
-use self::inventory::{ClaimedVolume, SurveyQuery, ask_nodes, describe_volumes, list_nodes, list_volumes};
-use super::NodeAgent;
+pub use self::inventory::{ClaimedVolume, list_volumes};
+use self::inventory::{SurveyQuery, ask_nodes, describe_volumes, list_nodes};
 
-const EXPORT_ADVICE: &str = "`kube-config volume export` reads the copies on this node without a cluster";
-/// A node that does not vote notices the loss of the leader only when its requests fail.
-const API_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl NodeAgent {
-    pub async fn run_volume_command(
-        &self,
-        request: VolumeRequest,
-        progress: &ProgressReporter,
-    ) -> Result<Value> {
-        let node = self.running_node().with_context(|| format!("Kubernetes is not running: this node is in no cluster, or `kube-config info` says why. {EXPORT_ADVICE}"))?;
-        let own_name = &node.state.member.name;
-        // A node that joined with `--no-vote` cannot act as an administrator, but may read volumes.
-        let own_client = ApiClient::new(node.control_plane.client.clone());
-        let command = async || {
-            let probe = || tokio::time::timeout(API_PROBE_TIMEOUT, list_volumes(&own_client));
-            match node.control_plane.administrator_access().create_client().await {
-                Ok(client) => Ok(VolumeCommand { client, progress }),
-                Err(error) if matches!(probe().await, Ok(Ok(_))) => Err(error),
-                Err(_) => {
-                    let fault = no_leader_fault(own_name, &node.raft_status.borrow().voters);
-                    Err(anyhow!("{fault}. {EXPORT_ADVICE}"))
-                }
-            }
-        };
-        match request {
-            VolumeRequest::ListOwn if node.roster.get().len() <= 1 => return Ok(json!([])),
-            VolumeRequest::ListOwn => {
-                let volumes = list_own_volumes(&own_client, own_name).await?;
-                return Ok(volumes.iter().map(|owner| json!(owner.claim)).collect());
-            }
-            VolumeRequest::List => {
-                let client = command().await?.client;
-                let nodes = list_nodes(&client).await?;
-                let survey = ask_nodes(&client, &nodes, SurveyQuery::Usage).await;
-                return Ok(json!(describe_volumes(&survey, &list_volumes(&client).await?, &nodes)));
-            }
-            VolumeRequest::Move { claim, node } => command().await?.move_volume(&claim, &node).await?,
-            VolumeRequest::MoveOwn => command().await?.move_own_volumes(own_name, &node.roster).await?,
-            VolumeRequest::Cancel { claim } => command().await?.cancel_transfer(&claim).await?,
-            VolumeRequest::Recover { claim, from } => {
-                command().await?.recover_volume(&claim, from.as_deref()).await?
-            }
-            VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
-                command().await?.recover_former_copy(&claim, &former, from.as_deref(), force).await?
-            }
-            VolumeRequest::Restore { claim, at, node: target } => {
-                command()
-                    .await?
-                    .restore_volume(&node.backups, &claim, at.as_deref(), target.as_deref(), own_name)
-                    .await?
-            }
-            VolumeRequest::Verify { claim } => command().await?.verify_copies(claim.as_ref()).await?,
-        }
-        Ok(Value::Null)
-    }
-}
-
-async fn is_owned_by_pod(client: &ApiClient, name: &ClaimName) -> bool {
+pub async fn is_owned_by_pod(client: &ApiClient, name: &ClaimName) -> bool {
     let api = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), &name.namespace);
     api.get(&name.name).await.is_ok_and(|claim| is_ephemeral_claim(&claim))
 }
 
-async fn list_own_volumes(client: &ApiClient, own_name: &str) -> Result<Vec<ClaimedVolume>> {
+pub async fn list_own_volumes(client: &ApiClient, own_name: &str) -> Result<Vec<ClaimedVolume>> {
     let mut volumes = Vec::new();
     for owner in list_volumes(client).await? {
         if owner.volume.placement.node == own_name && !is_owned_by_pod(client, &owner.claim).await {
@@ -104,13 +47,37 @@ fn new_request_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-struct VolumeCommand<'a> {
-    client: ApiClient,
-    progress: &'a ProgressReporter,
+pub struct VolumeCommand<'a> {
+    /// Has the rights of an administrator.
+    pub client: ApiClient,
+    /// The node on which the user has typed the command.
+    pub own_name: String,
+    /// The nodes that joined with `--no-vote` get volumes only if the user names them.
+    pub nodes_without_vote: Vec<String>,
+    pub progress: &'a ProgressReporter,
 }
 
 impl VolumeCommand<'_> {
-    async fn find_volume(&self, name: &ClaimName) -> Result<ClaimedVolume> {
+    pub async fn list(&self) -> Result<VolumeList> {
+        let nodes = list_nodes(&self.client).await?;
+        let survey = ask_nodes(&self.client, &nodes, SurveyQuery::Usage).await;
+        Ok(describe_volumes(&survey, &list_volumes(&self.client).await?, &nodes))
+    }
+
+    pub async fn run(&self, request: VolumeRequest) -> Result<()> {
+        match request {
+            VolumeRequest::Move { claim, node } => self.move_volume(&claim, &node).await,
+            VolumeRequest::MoveOwn => self.move_own_volumes().await,
+            VolumeRequest::Cancel { claim } => self.cancel_transfer(&claim).await,
+            VolumeRequest::Recover { claim, from } => self.recover_volume(&claim, from.as_deref()).await,
+            VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
+                self.recover_former_copy(&claim, &former, from.as_deref(), force).await
+            }
+            VolumeRequest::Verify { claim } => self.verify_copies(claim.as_ref()).await,
+        }
+    }
+
+    pub async fn find_volume(&self, name: &ClaimName) -> Result<ClaimedVolume> {
         let claim = ResourceApi::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace)
             .get_opt(&name.name)
             .await?;
@@ -126,7 +93,7 @@ impl VolumeCommand<'_> {
         })
     }
 
-    async fn find_ready_node(&self, name: &str) -> Result<Node> {
+    pub async fn find_ready_node(&self, name: &str) -> Result<Node> {
         let node = ResourceApi::<Node>::all(self.client.clone()).get_opt(name).await?;
         let node = node.with_context(|| format!("the node {name} does not exist"))?;
         ensure!(is_node_ready(&node), "the node {name} is not ready");
@@ -137,13 +104,15 @@ impl VolumeCommand<'_> {
         self.move_volumes(&[self.find_volume(claim).await?], target).await
     }
 
-    async fn move_own_volumes(&self, own_name: &str, roster: &MemberRoster) -> Result<()> {
+    async fn move_own_volumes(&self) -> Result<()> {
         let (volumes, nodes) =
-            (list_own_volumes(&self.client, own_name).await?, list_nodes(&self.client).await?);
+            (list_own_volumes(&self.client, &self.own_name).await?, list_nodes(&self.client).await?);
         let copy_nodes: Vec<String> =
             volumes.iter().filter_map(|owner| owner.volume.copy_node.clone()).collect();
         let nodes: Vec<&Node> = nodes.iter().collect();
-        let target = choose_copy_node(own_name, &nodes, &copy_nodes, |name| roster.joined_without_vote(name));
+        let target = choose_copy_node(&self.own_name, &nodes, &copy_nodes, |name| {
+            self.nodes_without_vote.iter().any(|node| node == name)
+        });
         let target = target.context(
             "no other node accepts pods and joined without --no-vote: name a node with kube-config volume move",
         )?;
@@ -243,7 +212,7 @@ impl VolumeCommand<'_> {
         Ok(())
     }
 
-    async fn follow_transfer(&self, owner: &ClaimedVolume, target: &str) -> Result<()> {
+    pub async fn follow_transfer(&self, owner: &ClaimedVolume, target: &str) -> Result<()> {
         let (api, claim) = (ResourceApi::<PersistentVolume>::all(self.client.clone()), &owner.claim);
         let mut reported_step = None;
         loop {

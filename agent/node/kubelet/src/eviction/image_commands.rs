@@ -1,37 +1,60 @@
 //! The agent's part of `kube-config image`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use agent_socket::{ImageCommand, NodeImage, ProgressReporter};
-use anyhow::{Result, bail};
-use runtime::{ContainerRuntime, Image};
-use serde_json::Value;
+use agent_socket::{ImageCommand, LoadImagesRequest, NodeImage, ProgressReporter};
+use k8s_openapi::api::core::v1::Pod;
+use runtime::{ContainerRuntime, Image, LibcontainerRuntime, RuntimeError};
 
-use super::NodeAgent;
+use super::image_gc::is_image_collectable;
+use super::image_usage::find_pods_by_image;
 
-impl NodeAgent {
-    /// Executes `kube-config image`.
-    pub async fn run_image_command(
-        &self,
-        command: ImageCommand,
-        progress: &ProgressReporter,
-    ) -> Result<Value> {
+#[derive(Debug, thiserror::Error)]
+pub enum ImageCommandError {
+    #[error("{0}: this node has no such image; `kube-config image ls` lists its images")]
+    NotFound(String),
+    #[error("several images have a digest that starts with {0}: type more of it")]
+    AmbiguousDigest(String),
+    #[error("{image} is used by {pods}: delete these pods first")]
+    InUse { image: String, pods: String },
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+}
+
+type Result<T> = std::result::Result<T, ImageCommandError>;
+
+/// The images of a node, which need not be in a cluster.
+pub struct NodeImages<'a> {
+    pub runtime: &'a LibcontainerRuntime,
+    pub list_pods: Box<dyn Fn() -> Vec<Arc<Pod>> + Send + Sync + 'a>,
+}
+
+impl NodeImages<'_> {
+    pub async fn run(&self, command: ImageCommand, progress: &ProgressReporter) -> Result<()> {
         match command {
-            ImageCommand::List => return Ok(serde_json::to_value(self.list_node_images().await)?),
-            ImageCommand::Remove { images } => self.remove_images(&images, progress).await?,
-            ImageCommand::Prune => self.prune_images(progress).await?,
-            ImageCommand::Pin { images } => self.set_images_pinned(&images, true, progress).await?,
-            ImageCommand::Unpin { images } => self.set_images_pinned(&images, false, progress).await?,
+            ImageCommand::Remove { images } => self.remove_images(&images, progress).await,
+            ImageCommand::Prune => self.prune_images(progress).await,
+            ImageCommand::Pin { images } => self.set_images_pinned(&images, true, progress).await,
+            ImageCommand::Unpin { images } => self.set_images_pinned(&images, false, progress).await,
         }
-        Ok(Value::Null)
+    }
+
+    /// Executes `kube-config load`.
+    pub async fn load(&self, request: LoadImagesRequest) -> Result<Vec<String>> {
+        let images = self.runtime.load_image_archive(&request.path).await?;
+        let lines = images.iter().flat_map(|image| {
+            let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags };
+            names.iter().map(|name| format!("Loaded image: {name}"))
+        });
+        Ok(lines.collect())
     }
 
     async fn pods_by_image(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let pods = self.running_node().map(|node| node.kubelet.pods()).unwrap_or_default();
-        kubelet::find_pods_by_image(&*self.runtime, &pods).await
+        find_pods_by_image(self.runtime, &(self.list_pods)()).await
     }
 
-    async fn list_node_images(&self) -> Vec<NodeImage> {
+    pub async fn list(&self) -> Vec<NodeImage> {
         let (mut pods_by_image, ages) = (self.pods_by_image().await, self.runtime.image_ages().await);
         let describe = |image: Image| NodeImage {
             age_seconds: ages.get(&image.id).map(|age| age.as_secs()),
@@ -53,7 +76,7 @@ impl NodeAgent {
         for image in &images {
             if let Some(pods) = pods_by_image.get(&image.id) {
                 let pods = pods.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-                bail!("{} is used by {pods}: delete these pods first", display_name(image));
+                return Err(ImageCommandError::InUse { image: display_name(image), pods });
             }
         }
         for image in &images {
@@ -72,7 +95,7 @@ impl NodeAgent {
             if self.pods_by_image().await.contains_key(&id) {
                 continue;
             }
-            if kubelet::is_image_collectable(&image) {
+            if is_image_collectable(&image) {
                 self.runtime.remove_image(&id).await?;
                 progress.report(format!("Removed image: {}", display_name(&image)));
                 removed_count += 1;
@@ -135,8 +158,8 @@ fn find_by_digest<'a>(images: &'a [Image], name: &str) -> Result<&'a Image> {
     let mut matches = images.iter().filter(|image| image.digests.iter().chain([&image.id]).any(has_digits));
     match (matches.next(), matches.next()) {
         (Some(image), None) => Ok(image),
-        (Some(_), Some(_)) => bail!("several images have a digest that starts with {name}: type more of it"),
-        (None, _) => bail!("{name}: this node has no such image; `kube-config image ls` lists its images"),
+        (Some(_), Some(_)) => Err(ImageCommandError::AmbiguousDigest(name.to_owned())),
+        (None, _) => Err(ImageCommandError::NotFound(name.to_owned())),
     }
 }
 

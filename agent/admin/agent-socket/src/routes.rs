@@ -1,0 +1,60 @@
+//! The route and the response of each request.
+
+use cluster::key_command::KeyCommand;
+use http::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::*;
+
+/// A request to the agent. Several types can share a route if their JSON differs.
+pub trait AgentCommand: Serialize + DeserializeOwned + Send + Sync + 'static {
+    const ROUTE: &'static str;
+    const METHOD: Method = Method::POST;
+    type Response: Serialize + DeserializeOwned;
+}
+
+impl AgentCommand for InfoQuery {
+    const ROUTE: &'static str = "/info";
+    const METHOD: Method = Method::GET;
+    type Response = AgentInfo;
+}
+
+macro_rules! routes {
+    ($($request:ty => $route:literal -> $response:ty,)*) => {$(
+        impl AgentCommand for $request {
+            const ROUTE: &'static str = $route;
+            type Response = $response;
+        }
+    )*};
+}
+
+// A `String` is text for the user, unless the request describes another response.
+routes! {
+    AddonQuery => "/addons" -> Vec<AddonInfo>,
+    AddonRequest => "/addons" -> (),
+    AutoBackupRequest => "/auto-backup" -> AutoBackupResponse,
+    AutoRestoreRequest => "/auto-backup/restore" -> (),
+    BackupRequest => "/backup" -> String,
+    CatchUpRequest => "/catch-up" -> CatchUpReport,
+    DisableNodeRequest => "/disable-node" -> String,
+    EnableMasterRequest => "/enable-master" -> String,
+    EnableWorkerRequest => "/enable-worker" -> String,
+    FloatingAddressRequest => "/floating-addresses" -> FloatingAddressList,
+    ImageCommand => "/image-command" -> (),
+    ImageQuery => "/image-command" -> Vec<NodeImage>,
+    KeyCommand => "/key-command" -> Vec<String>,
+    KubeconfigRequest => "/kubeconfig" -> String,
+    LoadImagesRequest => "/load" -> Vec<String>,
+    NotifyRequest => "/notify" -> NotifyStatus,
+    PodPathQuery => "/pod-paths" -> Vec<PodPath>,
+    ProblemQuery => "/problems" -> ProblemList,
+    ReleaseDataRequest => "/release-data" -> (),
+    RestoreRequest => "/restore" -> String,
+    ServiceQuery => "/services" -> Vec<ServiceListener>,
+    JoinTokenRequest => "/token" -> String,
+    OwnVolumeQuery => "/volumes" -> Vec<ClaimName>,
+    VolumeQuery => "/volumes" -> VolumeList,
+    VolumeRequest => "/volumes" -> (),
+    VolumeRestoreRequest => "/volumes" -> (),
+}

@@ -1,0 +1,100 @@
+//! The agent's part of `kube-config enable-addon`, `disable-addon` and `addons`.
+
+use std::net::IpAddr;
+
+use agent_socket::{AddonInfo, AddonRequest, ProgressReporter};
+use api_client::{ApiClient, ApiError};
+
+use super::{ADDONS, Addon, AddonError, AddonSettings};
+
+/// Add-ons of kubernetes-on-arm that are part of every node.
+const BUILT_IN_FEATURES: [&str; 3] = ["dashboard", "dns", "loadbalancer"];
+
+#[derive(Debug, thiserror::Error)]
+pub enum AddonCommandError {
+    #[error("this addon doesn't exist: {0} (there are {names})", names = ADDONS.each_ref().map(|addon| addon.name).join(", "))]
+    Unknown(String),
+    #[error("{0} is part of every node and cannot be stopped")]
+    BuiltIn(String),
+    #[error("cannot start the addon {0}")]
+    Enable(&'static str, #[source] AddonError),
+    #[error("cannot stop the addon {0}")]
+    Disable(&'static str, #[source] AddonError),
+}
+
+/// The advice on the next step contains `node_address`.
+pub async fn run_addon_command(
+    client: &ApiClient,
+    request: AddonRequest,
+    settings: AddonSettings,
+    node_address: IpAddr,
+    progress: &ProgressReporter,
+) -> Result<(), AddonCommandError> {
+    match request {
+        AddonRequest::Enable { names } => {
+            for addon in find_addons(&names, true)? {
+                let result = addon.enable(client, settings).await;
+                result.map_err(|error| AddonCommandError::Enable(addon.name, error))?;
+                progress.report(format!("Started addon: {}", addon.name));
+                progress.report(addon.next_step.replace("NODE", &node_address.to_string()));
+            }
+        }
+        AddonRequest::Disable { names } => {
+            for addon in find_addons(&names, false)? {
+                let result = addon.disable(client).await;
+                let kept_objects = result.map_err(|error| AddonCommandError::Disable(addon.name, error))?;
+                progress.report(format!("Stopped addon: {}", addon.name));
+                for object in kept_objects {
+                    progress.report(format!(
+                        "Kept {object}, which does not only belong to the addon. kubectl can delete it"
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks all names before anything is changed. Built-in features can be enabled, which does nothing.
+fn find_addons(names: &[String], enable: bool) -> Result<Vec<&'static Addon>, AddonCommandError> {
+    let mut addons = Vec::new();
+    for name in names {
+        if let Some(addon) = Addon::find(name) {
+            addons.push(addon);
+        } else if !BUILT_IN_FEATURES.contains(&name.as_str()) {
+            return Err(AddonCommandError::Unknown(name.clone()));
+        } else if !enable {
+            return Err(AddonCommandError::BuiltIn(name.clone()));
+        }
+    }
+    Ok(addons)
+}
+
+pub async fn list_addons(client: &ApiClient) -> Result<Vec<AddonInfo>, ApiError> {
+    let mut addons = Vec::new();
+    for addon in &ADDONS {
+        addons.push(addon.status(client).await?);
+    }
+    Ok(addons)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_addons_are_checked_first() {
+        let find = |names: &[&str], enable| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            let addons = find_addons(&names, enable);
+            addons.map(|addons| addons.iter().map(|addon| addon.name).collect::<Vec<_>>())
+        };
+        assert_eq!(find(&["sleep", "dns", "monitoring"], true).unwrap(), ["sleep", "monitoring"]);
+        assert!(find(&["dns"], false).unwrap_err().to_string().contains("cannot be stopped"));
+        let error = find(&["sleep", "slep"], true).unwrap_err().to_string();
+        assert_eq!(
+            error,
+            "this addon doesn't exist: slep (there are gateway-api, monitoring, registry, sleep, traefik)"
+        );
+    }
+}
