@@ -49,8 +49,8 @@ fn parse_partitions(mbr: &[u8]) -> Result<Vec<(u64, u64)>> {
         bail!("is not a card image, because it has no MBR (decompress .img.zst files first: zstd -d)");
     }
     let number = |bytes: &[u8]| bytes.iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
-    let entry = |e: &[u8]| (number(&e[8..12]) * SECTOR_SIZE, number(&e[12..16]) * SECTOR_SIZE);
-    Ok(mbr[446..510].chunks_exact(16).filter(|e| e[4] != 0).map(entry).collect())
+    let entry = |e: &[u8; 16]| (number(&e[8..12]) * SECTOR_SIZE, number(&e[12..16]) * SECTOR_SIZE);
+    Ok(mbr[446..510].as_chunks::<16>().0.iter().filter(|e| e[4] != 0).map(entry).collect())
 }
 
 /// Copies the partition's files with mcopy, because the output of mtools' list command is hard to parse.

@@ -111,7 +111,7 @@ fn copy_sparse(source: &Path, card: &File, start: u64) -> Result<()> {
 fn build_mbr(layout: &CardLayout, disk_id: u32) -> [u8; 512] {
     let mut sector = [0; 512];
     sector[440..444].copy_from_slice(&disk_id.to_le_bytes());
-    for (partition, entry) in layout.partitions.iter().zip(sector[446..510].chunks_exact_mut(16)) {
+    for (partition, entry) in layout.partitions.iter().zip(sector[446..510].as_chunks_mut::<16>().0) {
         let is_boot = *partition.role.get_ref() == PartitionRole::Boot;
         entry[0] = if is_boot { 0x80 } else { 0 };
         // This cylinder, head and sector address means that the sector numbers below are used instead.

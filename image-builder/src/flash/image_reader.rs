@@ -54,8 +54,11 @@ impl ImageReader {
         let read_u32 = |entry: &[u8], offset| {
             entry[offset..offset + 4].iter().rev().fold(0, |n, byte| n << 8 | u64::from(*byte))
         };
-        let ends =
-            head[446..510].chunks_exact(16).map(|entry| (read_u32(entry, 8) + read_u32(entry, 12)) * 512);
+        let ends = head[446..510]
+            .as_chunks::<16>()
+            .0
+            .iter()
+            .map(|entry| (read_u32(entry, 8) + read_u32(entry, 12)) * 512);
         Ok(ends.max().unwrap_or(0))
     }
 

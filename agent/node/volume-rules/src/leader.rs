@@ -357,8 +357,8 @@ impl StepRequest {
             (TransferStep::Recover, _) => TransferStep::Activate,
             (TransferStep::Stop, _) => {
                 let parts = next.volumes.iter_mut().filter(|part| self.transfer.changes(part));
-                for (part, pair) in parts.zip(reports.chunks_exact(2)) {
-                    let (sent, prepared) = (&pair[0].history, &pair[1].history);
+                for (part, [old, new]) in parts.zip(reports.as_chunks::<2>().0) {
+                    let (sent, prepared) = (&old.history, &new.history);
                     let Some(history) = sent.clone().filter(|_| sent == prepared) else {
                         return end(Some(format!("{} does not have the last changes", next.node)));
                     };
@@ -397,8 +397,7 @@ impl StepRequest {
 /// `reports` has the answers of the old and of the new node for each volume.
 fn explain_lack_of_space(reports: &[StepReport], node: &str) -> Option<String> {
     let mut needed_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-    reports.chunks_exact(2).find_map(|pair| {
-        let (old, new) = (&pair[0], &pair[1]);
+    reports.as_chunks::<2>().0.iter().find_map(|[old, new]| {
         let needed = needed_bytes.entry(new.disk).or_default();
         *needed += old.used_bytes.saturating_sub(new.used_bytes);
         (*needed > new.available_bytes).then(|| {

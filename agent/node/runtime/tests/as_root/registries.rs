@@ -1,7 +1,7 @@
 //! Tests image pulls, from a real registry and from mock servers with unusual behavior.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::registry::{ImageFiles, MockServer, RealRegistry, http_response, reserve_port};
@@ -369,16 +369,16 @@ async fn tag_is_checked_without_downloading_the_manifest() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_rate_limit_is_respected() {
-    let refusals = Arc::new(AtomicU32::new(1));
+    let refusals = Arc::new(AtomicI32::new(1));
     let files = ImageFiles::new("a", "1", &image_with_file(b"x"));
     let remaining_refusals = refusals.clone();
     let server = MockServer::start(move |_, request| {
         let text =
             br#"{"errors":[{"code":"TOOMANYREQUESTS","message":"You have reached your pull rate limit."}]}"#;
-        match remaining_refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)) {
-            Ok(1) => http_response(429, &[("retry-after", "1")], text),
-            Ok(_) => http_response(429, &[("retry-after", "3000")], text),
-            Err(_) => files.respond(request),
+        match remaining_refusals.fetch_sub(1, Ordering::Relaxed) {
+            1 => http_response(429, &[("retry-after", "1")], text),
+            2.. => http_response(429, &[("retry-after", "3000")], text),
+            _ => files.respond(request),
         }
     })
     .await;

@@ -87,8 +87,8 @@ impl TreeSender {
         let Some(mut numbers) = self.content.channel.read_first_versions()? else { return Ok(true) };
         self.inodes.versions = Default::default();
         while !numbers.is_empty() {
-            for pair in numbers.chunks_exact(2) {
-                self.inodes.versions.insert(pair[0], pair[1]);
+            for &[inode, version] in numbers.as_chunks::<2>().0 {
+                self.inodes.versions.insert(inode, version);
             }
             numbers = self.content.channel.read_reply()?;
         }

@@ -323,14 +323,10 @@ fn a_power_failure_during_installation_leaves_the_old_or_the_new_state() {
     for successful_operations in 0..20 {
         let dir = TempDir::new().unwrap();
         write_five_entries(&dir);
-        let remaining_operations = Arc::new(AtomicUsize::new(successful_operations));
-        let counter = Arc::clone(&remaining_operations);
+        let operations = AtomicUsize::new(0);
         let fault: DiskFaultInjector = Arc::new(move |_| {
-            let spend = |n: usize| n.checked_sub(1);
-            match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend) {
-                Ok(_) => Ok(()),
-                Err(_) => Err(io::Error::other("no power")),
-            }
+            let has_power = operations.fetch_add(1, Ordering::SeqCst) < successful_operations;
+            if has_power { Ok(()) } else { Err(io::Error::other("no power")) }
         });
         let (mut disk, _) = DiskStorage::open(dir.path(), false, Some(fault)).unwrap();
         let is_installed = disk.install_snapshot(&empty_snapshot(100, 7), &hard_state(7, 100)).is_ok();
