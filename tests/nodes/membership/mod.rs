@@ -1,5 +1,6 @@
 //! Nodes that join, leave, fail, or run different versions.
 
+mod cluster_upgrade;
 mod failover;
 mod joining;
 mod lifecycle;

@@ -147,7 +147,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     master.run_successfully("kubectl create configmap before --from-literal=a=b", MINUTE)?;
     wait_for_deployment(&mut master)?;
 
-    let command = format!("kube-config upgrade {} --cluster", server.url(HOST_ADDRESS));
+    let command = format!("kube-config upgrade {} --cluster --yes", server.url(HOST_ADDRESS));
     server.truncate_responses(20 << 20);
     let output = master.run_command(&command, 15 * MINUTE)?;
     assert!(output.code != 0 && output.text.contains("node2: "), "{}", output.text);
@@ -261,7 +261,14 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     assert!(output.contains(&format!("Version {version} is available: {bundle_url}")), "{output}");
 
     master.wait_for_count(COUNT_OLDER_NODES, 2, 3 * MINUTE)?;
-    master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    master.run_successfully("(kube-config upgrade --cluster </dev/null >/root/first.log 2>&1 &)", MINUTE)?;
+    let log = master.wait_for_output("cat /root/first.log", "node2: upgrading", 5 * MINUTE)?;
+    assert!(log.contains("The cluster's state was copied first"), "{log}");
+    // The agent serves the bundle, so the worker's download outlives the command.
+    master.run_successfully("kill -INT $(pgrep -fx 'kube-config upgrade --cluster')", MINUTE)?;
+    master.wait_for_output("cat /root/first.log", "stops before the next node", MINUTE)?;
+    master
+        .run_successfully("(kube-config upgrade --cluster </dev/null >/root/upgrade.log 2>&1 &)", MINUTE)?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
     // A closed SSH connection sends this signal.
     master.run_successfully("kill -HUP $(pgrep -fx 'kube-config upgrade --cluster')", MINUTE)?;

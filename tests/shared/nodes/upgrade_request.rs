@@ -35,8 +35,6 @@ mkdir keys && mv key.pem keys && mkfifo index
 kube-config upgrade --cluster --keys keys --index index >/dev/full &
 exec 3>index
 kill -HUP $!
-kube-config upgrade --status
-kube-config upgrade --cluster --keys keys --index missing 2>&1 || true
 echo '{"format": "bramble-update-index/1", "bundles": []}' >&3
 exec 3>&-
 wait $!
@@ -50,7 +48,7 @@ fn cluster_upgrade_outlives_its_terminal_and_keeps_its_result() {
         include_str!("../../compatibility/fixtures/update/format-1/update-key.pub.pem"),
     );
     let output = cluster.run(1, UPGRADE_WITH_CLOSED_TERMINAL);
-    for text in ["cluster upgrade: running", "already running", "cluster upgrade: 0 of ", "no Bramble card"] {
+    for text in ["cluster upgrade: 0 of ", "no Bramble card"] {
         assert!(output.contains(text), "{text:?} is missing in:\n{output}");
     }
 }

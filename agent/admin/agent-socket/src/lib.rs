@@ -42,9 +42,9 @@ pub use faults::no_leader_fault;
 pub use image_messages::{ImageCommand, ImageQuery, NodeImage};
 pub use manifest_report::{FindingStatus, ManifestFinding, ManifestReport, ManifestText};
 pub use messages::{
-    AgentInfo, AgentRole, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest, InfoQuery,
-    JoinTokenRequest, KubeconfigRequest, LoadImagesRequest, PodPathQuery, ProblemQuery, ReleaseDataRequest,
-    ServiceQuery,
+    AdministratorAccessRequest, AgentInfo, AgentRole, DisableNodeRequest, EnableMasterRequest,
+    EnableWorkerRequest, InfoQuery, JoinTokenRequest, KubeconfigRequest, LoadImagesRequest, PodPathQuery,
+    ProblemQuery, ReleaseDataRequest, ServiceQuery,
 };
 pub use notify_messages::{NotificationFormat, NotifyRequest, NotifyStatus};
 pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};

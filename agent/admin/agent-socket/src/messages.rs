@@ -63,6 +63,10 @@ pub struct KubeconfigRequest {
     pub print: bool,
 }
 
+/// The response is a kubeconfig with which a command on this node uses the API. It is not written to the disk.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct AdministratorAccessRequest;
+
 /// The body of `POST /load`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LoadImagesRequest {

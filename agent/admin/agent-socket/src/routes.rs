@@ -33,6 +33,7 @@ macro_rules! routes {
 routes! {
     AddonQuery => "/addons" -> Vec<AddonInfo>,
     AddonRequest => "/addons" -> (),
+    AdministratorAccessRequest => "/administrator-access" -> String,
     AutoBackupRequest => "/auto-backup" -> AutoBackupResponse,
     AutoRestoreRequest => "/auto-backup/restore" -> (),
     BackupRequest => "/backup" -> String,

@@ -1,11 +1,14 @@
 //! Sends requests to the agent. If it does not answer, the error says how to start it.
 
-use std::io;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{
-    AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, call_agent, command_as_root,
+    AdministratorAccessRequest, AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, call_agent,
+    command_as_root,
 };
+use api_client::ApiClient;
 use data_disk::DataLocks;
 
 use crate::host::systemd_service::{has_systemd, is_service_installed};
@@ -67,6 +70,15 @@ pub(crate) async fn fetch_from_agent<C: AgentCommand>(
 
 pub(crate) async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentCommandError> {
     Ok(agent_socket::request_agent_info(socket).await?)
+}
+
+/// Works on every node that may vote. The credentials stay in memory.
+pub(crate) async fn connect_as_administrator(socket: &Path) -> anyhow::Result<ApiClient> {
+    let text = post_to_agent(socket, &AdministratorAccessRequest).await?;
+    let mut file =
+        std::fs::File::from(rustix::fs::memfd_create("kubeconfig", rustix::fs::MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    Ok(api_client::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
 }
 
 /// Tells the user what to do if the connection to the agent failed.

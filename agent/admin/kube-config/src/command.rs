@@ -362,7 +362,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::RotateCa { finish } => {
             run_key_command(socket, KeyCommand::RotateCa { finish: *finish }).await?;
         }
-        KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json).await?,
+        KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json, confirmation).await?,
         KubeConfigCommand::DataDisk(args) => data_disk::run(args, socket, json).await?,
         KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
         KubeConfigCommand::Hardware(args) => hardware::run(args, json)?,

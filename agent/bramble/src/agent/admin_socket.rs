@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_socket::{
-    AddonQuery, CommandError, CommandServer, ImageQuery, InfoQuery, JoinTokenRequest, OwnVolumeQuery,
-    PodPathQuery, ProblemQuery, ReleaseDataRequest, ServiceQuery, VolumeQuery, VolumeRestoreRequest,
+    AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery, InfoQuery,
+    JoinTokenRequest, OwnVolumeQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest, ServiceQuery,
+    VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -49,6 +50,9 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .handle(async |agent, request, _| Ok(agent.images().load(request).await?))
         .handle(async |agent, request, progress| Ok(agent.images().run(request, &progress).await?))
         // Credentials
+        .handle(async |agent, AdministratorAccessRequest, _| {
+            agent.administrator_access()?.create_local_kubeconfig(agent.config.api_port).await
+        })
         .handle(async |agent, JoinTokenRequest, _| agent.administrator_access()?.create_join_token().await)
         .handle(async |agent, request, _| agent.create_kubeconfig(request).await)
         .handle(async |agent, request, _| {

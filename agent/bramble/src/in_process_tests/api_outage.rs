@@ -27,8 +27,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use crate::maintenance::upgrader::NodeUpgrader;
-
 /// How many events the API remembers.
 const EVENT_HISTORY_LENGTH: usize = 256;
 /// Long enough that clients reach the longest pause between two attempts.
@@ -332,7 +330,7 @@ async fn recover_from_outage(sends_http_410: bool) {
             .clone()
             .run_until_cancelled_owned(csr_signer::run_csr_signer(store.clone(), remote.new_client())),
     );
-    let upgrader = NodeUpgrader::new(remote.new_client(), "node1".into(), None);
+    let upgrader = upgrade::NodeUpgrader::new(remote.new_client(), "node1".into(), || async {});
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(upgrader.run()));
     tokio::spawn(server.run(remote.new_client(), shutdown.clone()));
     tokio::spawn(proxy::run_service_proxy(proxy, remote.new_client(), shutdown.clone()));

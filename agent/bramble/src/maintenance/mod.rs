@@ -3,6 +3,4 @@
 pub(crate) mod backups;
 pub(crate) mod notifier;
 mod store_waits;
-pub(crate) mod update_check;
 pub(crate) mod update_window;
-pub(crate) mod upgrader;

@@ -1,13 +1,13 @@
-//! Connects [`upgrade::window`] to the leader's replica, clock, list of problems and backups. While automatic updates are
-//! off, the task only waits for a change of one key in the replica.
+//! Connects [`UpdateDirector`] to this node's replica, clock, list of problems and backups. While automatic updates are
+//! off, the task only waits for a change of one key in the replica, and of its own Node.
 
-use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{AutoBackupRequest, ProblemList, ProgressReporter};
 use anyhow::{Context, Result, ensure};
+use api_client::ApiClient;
 use auto_backup::BackupService;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::recovery::state_backup::{StateFetcher, decode_backup};
@@ -16,32 +16,26 @@ use bramble_control_plane::state::system_clock::TIMESYNC_FLAG_FILE;
 use cluster::raft_status::RaftStatus;
 use dashboard::ProblemFinder;
 use jiff::Timestamp;
-use machine_monitor::{MachineReport, ObjectFault, ObjectFaultRegistry};
+use machine_monitor::{MachineReport, ObjectFaultRegistry};
 use store::Kv;
 use tokio::sync::watch;
-use tokio::time::sleep;
 use update_bundle::TrustedKeys;
+use upgrade::manual::direct_manual_upgrades;
 use upgrade::window::{
-    UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateOutcome, UpdateResult,
-    UpdateWindowError, UpdateWindowRecord,
+    UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateResult, UpdateWindowError,
+    UpdateWindowRecord, failing_window_fault, list_all_problems,
 };
 
 use super::store_waits::{run_while_leading, wait_for_change};
 use crate::config::AgentConfig;
 
-/// A timer until the window would miss that a time server sets the clock.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const RUNNING_STEP_INTERVAL: Duration = Duration::from_secs(10);
-/// Each attempt to begin an update requests the update index.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// On a slow board, the first lists of the API take longer than one call waits for them.
-const PROBLEM_LIST_ATTEMPTS: u32 = 10;
 /// A step can fail briefly after a change of the leader.
 const STEP_FAULT_DELAY: Duration = Duration::from_secs(10 * 60);
 
 pub struct UpdateWindowTask {
     pub config: Arc<AgentConfig>,
     pub node_name: String,
+    pub node_client: ApiClient,
     pub access: AdministratorAccess,
     pub raft_status: watch::Receiver<RaftStatus>,
     pub problems: ProblemFinder,
@@ -57,31 +51,15 @@ fn read_record(kv: &dyn Kv) -> Result<UpdateWindowRecord, UpdateWindowError> {
     Ok(record.transpose()?.unwrap_or_default())
 }
 
-/// Returns the last automatic update if it has succeeded within the last three days. A failure reaches the owner as a problem.
 pub fn read_installed_update(kv: &dyn Kv) -> Option<UpdateResult> {
-    read_record(kv).ok()?.state.last_result.filter(|result| {
-        result.outcome == UpdateOutcome::Installed
-            && Timestamp::now().duration_since(result.time).as_hours() < 72
-    })
-}
-
-fn describe_error(error: anyhow::Error) -> ObjectFault {
-    ObjectFault {
-        reason: "UpdateWindowFailing".to_owned(),
-        explanation: "Automatic updates do not work, because the leader cannot read or store their state."
-            .to_owned(),
-        next_step:
-            "Run `kube-config upgrade --window`, and read the leader's log with `journalctl -u bramble`."
-                .to_owned(),
-        detail: format!("{error:#}"),
-        update_impact: machine_monitor::UpdateImpact::Harmless,
-        ..ObjectFault::default()
-    }
+    read_record(kv).ok()?.into_recent_success(Timestamp::now())
 }
 
 impl UpdateWindowTask {
     pub async fn run(self) {
-        run_while_leading(self.state_fetcher.store.status(), || self.direct_updates()).await;
+        let automatic_updates =
+            run_while_leading(self.state_fetcher.store.status(), || self.direct_updates());
+        tokio::join!(automatic_updates, direct_manual_upgrades(&self, self.node_client.clone()));
     }
 
     async fn direct_updates(&self) {
@@ -89,7 +67,7 @@ impl UpdateWindowTask {
         let fault_kv = kv.clone();
         let _finder = self.faults.add_finder(move || match read_record(&fault_kv) {
             Ok(record) => Vec::from_iter(record.find_fault(Timestamp::now())),
-            Err(error) => vec![describe_error(error.into())],
+            Err(error) => vec![failing_window_fault(sys::format_error_chain(&error))],
         });
         let step_faults = self.faults.add_reporter(STEP_FAULT_DELAY);
         let mut director = UpdateDirector::new(self);
@@ -102,22 +80,15 @@ impl UpdateWindowTask {
             if let Err(error) = &result {
                 tracing::warn!(error = format_args!("{error:#}"), "cannot continue automatic update");
             }
-            step_faults.set(result.err().map(describe_error));
+            step_faults
+                .set(result.err().map(|error: anyhow::Error| failing_window_fault(format!("{error:#}"))));
             let revision = kv.revision();
             let record = read_record(kv).unwrap_or_default();
-            let wait_for_next_step = async {
-                if record.settings != before.settings || record.state.running.is_some() {
-                    sleep(RUNNING_STEP_INTERVAL).await;
-                } else if record.is_off() {
-                    pending::<()>().await;
-                } else {
-                    sleep(if record.needs_step(self.now()) { RETRY_INTERVAL } else { CLOCK_CHECK_INTERVAL })
-                        .await;
-                }
-            };
+            let next_step_at =
+                record.next_step_delay(&before, self.now()).map(|delay| tokio::time::Instant::now() + delay);
             tokio::select! {
                 () = wait_for_change(kv, UPDATE_WINDOW_STORE_KEY, revision) => {}
-                () = wait_for_next_step => {}
+                () = sys::sleep_until_deadline(next_step_at) => {}
             }
         }
     }
@@ -174,27 +145,27 @@ impl UpdateHost for UpdateWindowTask {
     }
 
     async fn list_problems(&self) -> ProblemList {
-        let mut list = ProblemList::default();
-        for _ in 0..PROBLEM_LIST_ATTEMPTS {
-            list = self.problems.list().await;
-            if list.is_complete {
-                break;
-            }
-        }
-        list
+        list_all_problems(|| self.problems.list()).await
+    }
+
+    async fn create_client(&self) -> Result<ApiClient, String> {
+        self.access.create_client().await.map_err(|error| format!("{error:#}"))
     }
 
     async fn back_up(&self) -> Result<UpdateBackup, String> {
-        let result = if self.backups.is_enabled() {
-            let result = self.backups.run_command(AutoBackupRequest::Run, &ProgressReporter::silent()).await;
-            result.map(|_| UpdateBackup::StateAndVolumes).map_err(Into::into)
-        } else {
-            self.copy_state().await.map(|()| UpdateBackup::StateOnly)
+        let progress = ProgressReporter::silent();
+        let backup = async {
+            // The leader is asked, because this node may have no replica with the settings.
+            if self.backups.run_command(AutoBackupRequest::Status, &progress).await?.into_status().is_none() {
+                return self.copy_state().await.map(|()| UpdateBackup::StateOnly);
+            }
+            self.backups.run_command(AutoBackupRequest::Run, &progress).await?;
+            Ok(UpdateBackup::StateAndVolumes)
         };
-        result.map_err(|error| format!("{error:#}"))
+        backup.await.map_err(|error| format!("{error:#}"))
     }
 
     fn report_progress(&self, message: &str) {
-        tracing::info!(progress = message, "directing automatic update");
+        tracing::info!(progress = message, "directing update");
     }
 }

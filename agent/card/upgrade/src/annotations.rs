@@ -1,4 +1,4 @@
-//! The two annotations of a Node that `kube-config upgrade --cluster` and the node's agent use: one requests
+//! The two annotations of a Node that the director of an upgrade and the node's agent use: one requests
 //! an upgrade, the other has its status.
 //!
 //! Only users who may change nodes can request an upgrade, and update bundles are always signed. The agent
@@ -18,18 +18,15 @@ pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
 /// The annotation that marks a node as cordoned for its upgrade. A node that a user cordoned does not have
 /// it, and stays cordoned after the upgrade.
 pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
+/// Stops the manual upgrade that the node directs. It is a separate annotation, so that the director cannot overwrite it.
+pub const UPGRADE_STOP_ANNOTATION: &str = "bramble.io/cluster-upgrade-stop";
 
-/// Begins the reason of [`UpgradeProgress::Failed`] after a failed trial.
+/// Begins the reason of [`UpgradeProgress::Failed`] after a failed trial. Older leaders look for this text.
 pub const ROLLBACK_REASON: &str = "the update was rolled back";
 /// Agents without a [`crate::RollbackReport`] begin the reason with this text.
 const OLD_ROLLBACK_REASON: &str = "the new system did not become healthy";
 /// The reason after `kube-config upgrade --fall-back`.
-const FALL_BACK_REASON: &str = "the node now runs another system";
-
-/// Whether the reason of [`UpgradeProgress::Failed`] says that the node has booted the update, and has left it again.
-pub(crate) fn is_rollback_reason(reason: &str) -> bool {
-    [ROLLBACK_REASON, OLD_ROLLBACK_REASON, FALL_BACK_REASON].iter().any(|text| reason.starts_with(text))
-}
+pub(crate) const FALL_BACK_REASON: &str = "the node now runs another system";
 
 /// Returns the JSON value of an annotation. `None` if the annotation is missing or invalid.
 #[must_use]
@@ -93,6 +90,17 @@ pub struct UpgradeStatus {
     /// The slot that was running then, `a` or `b`. Empty if the node does not run from a Bramble card.
     pub slot: String,
     pub progress: UpgradeProgress,
+    /// Whether the node has booted the update, and has left it again. Older agents do not write this field.
+    pub rolled_back: Option<bool>,
+}
+
+impl UpgradeStatus {
+    /// An older agent, to which a rollback can lead, tells the rollback only by the start of its reason.
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        let UpgradeProgress::Failed(reason) = &self.progress else { return false };
+        let old_reasons = [ROLLBACK_REASON, OLD_ROLLBACK_REASON, FALL_BACK_REASON];
+        self.rolled_back.unwrap_or_else(|| old_reasons.iter().any(|text| reason.starts_with(text)))
+    }
 }
 
 /// What this machine runs: the ID of its boot, the slot, and the boot state on the card.
@@ -117,6 +125,8 @@ pub enum UpgradeAction {
     Report(UpgradeProgress),
     /// Write a failure to the status, with the [`crate::RollbackReport`].
     ReportRollback,
+    /// Write a failure to the status, because the owner has left the new system.
+    ReportFallBack,
 }
 
 /// Decides what the agent does next, from the request, its last status and the running system.
@@ -132,7 +142,7 @@ pub fn decide_upgrade_action(
         UpgradeProgress::Running => {}
         // The new system reported `Done`, so the status names its slot.
         UpgradeProgress::Done if !is_same_slot => {
-            return UpgradeAction::Report(UpgradeProgress::Failed(FALL_BACK_REASON.to_owned()));
+            return UpgradeAction::ReportFallBack;
         }
         _ => return UpgradeAction::Nothing,
     }
@@ -177,6 +187,7 @@ mod tests {
             boot: "x".into(),
             slot: "a".into(),
             progress: UpgradeProgress::Running,
+            rolled_back: None,
         };
         let older_status =
             UpgradeStatus { id: "0".into(), progress: UpgradeProgress::Done, ..running_status.clone() };
@@ -211,13 +222,23 @@ mod tests {
             decide_upgrade_action(&request, Some(&done_status), &boot_status("y", Slot::B, state)),
             UpgradeAction::Nothing
         );
-        assert!(
-            failure_message(decide_upgrade_action(
-                &request,
-                Some(&done_status),
-                &boot_status("z", Slot::A, state)
-            ))
-            .contains("another system")
+        assert_eq!(
+            decide_upgrade_action(&request, Some(&done_status), &boot_status("z", Slot::A, state)),
+            UpgradeAction::ReportFallBack
         );
+    }
+
+    #[test]
+    fn reason_tells_a_rollback_only_for_older_agents() {
+        for (reason, field, expected) in [
+            ("x", Some(true), true),
+            (ROLLBACK_REASON, Some(false), false),
+            ("the update was rolled back: x", None, true),
+            ("x", None, false),
+        ] {
+            let old_status = json!({"id": "1", "boot": "", "slot": "a", "progress": {"failed": reason}});
+            let status = UpgradeStatus { rolled_back: field, ..serde_json::from_value(old_status).unwrap() };
+            assert_eq!(status.is_rolled_back(), expected, "{status:?}");
+        }
     }
 }

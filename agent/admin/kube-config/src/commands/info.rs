@@ -134,7 +134,7 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
 }
 
 /// Returns `None` if the node does not run in a cluster, or if its agent is too old or too slow.
-async fn request_problems(socket: &Path) -> Option<ProblemList> {
+pub(super) async fn request_problems(socket: &Path) -> Option<ProblemList> {
     let response = timeout(PROBLEM_LIST_TIMEOUT, call_agent(socket, &ProblemQuery, |_| {})).await;
     response.ok()?.ok()
 }

@@ -2,24 +2,22 @@
 //! crate [`upgrade`] does the work.
 
 mod cluster;
-mod cluster_status;
 mod window;
 
 use std::path::{Path, PathBuf};
 
 use agent_socket::AGENT_CONFIG_FILE;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use update_bundle::TrustedKeys;
-use upgrade::{
-    ClusterUpdateSource, ClusterUpgrade, NodeCard, RollbackReport, UPDATE_KEYS_DIRECTORY, UpdateOptions,
-};
+use upgrade::manual::{ClusterUpgradeStatus, ManualUpgradeOptions};
+use upgrade::{ClusterUpdateSource, NodeCard, RollbackReport, UPDATE_KEYS_DIRECTORY, UpdateOptions};
 
-use self::cluster_status::ClusterUpgradeStatus;
-use crate::agent_request::request_agent_info;
+use crate::agent_request::{connect_as_administrator, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
+use crate::output::confirmation::Confirmation;
 use crate::output::json::print_json;
 use crate::output::progress_printer::ProgressPrinter;
 
@@ -36,7 +34,7 @@ pub(crate) struct UpgradeArgs {
     /// Only show whether the update index has a newer release for this node.
     #[arg(long, conflicts_with_all = ["bundle", "cluster", "no_reboot", "allow_older", "status", "commit", "fall_back"])]
     check: bool,
-    /// Upgrade all nodes of the cluster, one after the other, this one last; stop at the first that fails.
+    /// Make a backup, and upgrade all nodes, one after the other, this one last; stop at the first that fails.
     #[arg(long, conflicts_with_all = ["no_reboot", "fall_back"])]
     cluster: bool,
     /// Install new releases on all cards every week at this time, such as 'sun 03:00', or `off`. Without a value, show the
@@ -85,18 +83,23 @@ impl UpgradeArgs {
     }
 }
 
-pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run(
+    args: &UpgradeArgs,
+    socket: &Path,
+    json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
     if args.die_with_parent {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
     }
     if let Some(when) = &args.window {
-        return window::run(args, when.as_deref(), json).await;
+        return window::run(args, when.as_deref(), socket, json).await;
     }
     if args.cluster {
-        return upgrade_cluster(args, socket).await;
+        return upgrade_cluster(args, socket, confirmation).await;
     }
     if args.status {
-        return print_status(json).await;
+        return print_status(socket, json).await;
     }
     let card = NodeCard::find()?;
     let running = card.running_slot();
@@ -147,7 +150,7 @@ async fn find_newer_bundle(card: &NodeCard, args: &UpgradeArgs) -> Result<Option
 
 /// Upgrades all nodes of the cluster. This node has to accept a bundle that the user names. With an index it
 /// needs no card, because the master of cards may run the Debian package.
-async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path) -> Result<()> {
+async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path, confirmation: Confirmation) -> Result<()> {
     let source = match &args.bundle {
         Some(location) => {
             let manifest = NodeCard::find()?.read_manifest(&args.update_options(location.clone())).await?;
@@ -161,18 +164,21 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path) -> Result<()> {
     if !info.role.is_in_cluster() {
         bail!("this node is in no cluster");
     }
-    let cluster_upgrade = ClusterUpgrade {
+    let options = ManualUpgradeOptions {
         local_node: info.node,
         voters: info.voters,
         source,
         keys,
+        keys_directory: std::path::absolute(&args.keys)?,
+        accepts_new_risks: confirmation != Confirmation::Ask,
         allow_older: args.allow_older,
     };
-    cluster::run_and_record(cluster_upgrade).await
+    cluster::run(options, socket, confirmation).await
 }
 
-async fn print_status(json: bool) -> Result<()> {
-    let cluster_upgrade = ClusterUpgradeStatus::read().await;
+async fn print_status(socket: &Path, json: bool) -> Result<()> {
+    let client = async { connect_as_administrator(socket).await.map_err(|error| format!("{error:#}")) };
+    let cluster_upgrade = ClusterUpgradeStatus::read(Path::new("/"), client).await;
     // A master without a card has no slots, but can upgrade the cards of its cluster.
     let slots = if cluster_upgrade.is_some() && !upgrade::runs_from_card() {
         Vec::new()

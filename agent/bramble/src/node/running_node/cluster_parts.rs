@@ -189,6 +189,7 @@ impl NodeStarter<'_> {
         raft_status: &watch::Receiver<RaftStatus>,
     ) {
         let task = UpdateWindowTask {
+            node_client: self.client.clone(),
             config: self.config.clone(),
             node_name: self.state.member.name.clone(),
             access: self.plane.administrator_access(),

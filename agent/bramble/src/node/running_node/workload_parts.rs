@@ -16,10 +16,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
+use upgrade::{NodeUpgrader, run_update_checks};
 
 use super::NodeStarter;
-use crate::maintenance::update_check::{index_to_check, run_update_checks};
-use crate::maintenance::upgrader::NodeUpgrader;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
@@ -217,11 +216,25 @@ impl NodeStarter<'_> {
     /// Starts the upgrader and the check for updates, and removes the cordon of a drain that was interrupted.
     pub(super) fn start_upgrader(&self) {
         let name = &self.state.member.name;
-        let transfer = Some(self.plane.leadership_transfer.clone());
-        self.spawner
-            .spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
-        let index = index_to_check(self.config, std::path::Path::new("/"));
-        self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
+        let transfer = self.plane.leadership_transfer.clone();
+        let give_up_leadership = move || {
+            let transfer = transfer.clone();
+            async move {
+                if let Err(error) = transfer.run().await {
+                    tracing::warn!(%error, "cannot transfer leadership before the upgrade");
+                }
+            }
+        };
+        self.spawner.spawn_until_shutdown(
+            NodeUpgrader::new(self.client.clone(), name.clone(), give_up_leadership).run(),
+        );
+        let (is_enabled, index) = (self.config.update_check, self.config.update_index.clone());
+        self.spawner.spawn_until_shutdown(run_update_checks(
+            self.client.clone(),
+            name.clone(),
+            is_enabled,
+            index,
+        ));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
     }
 

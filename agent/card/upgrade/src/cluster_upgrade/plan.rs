@@ -10,7 +10,7 @@ pub(crate) struct NodeUpgradeState {
     pub(crate) is_ready: bool,
     /// Whether the node votes in the Raft cluster.
     pub(crate) is_voter: bool,
-    /// Whether this command runs on the node.
+    /// Whether the node directs the upgrade.
     pub(crate) is_local: bool,
     pub(crate) is_requested: bool,
     pub(crate) progress: Option<UpgradeProgress>,
@@ -36,8 +36,6 @@ pub enum UpgradeStopReason {
     NodeNotReady { node: String },
     #[error("without {node} the cluster's state would have no majority")]
     NoMajority { node: String },
-    #[error("{node}: its request was removed")]
-    RequestRemoved { node: String },
 }
 
 pub(crate) fn next_step(nodes: &[NodeUpgradeState]) -> UpgradeStep {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_socket::ProgressReporter;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
 use update_bundle::{BundleManifest, SystemVersion, TrustedKeys};
@@ -92,11 +93,11 @@ pub(crate) async fn select_targets(
     source: &ClusterUpdateSource,
     keys: &TrustedKeys,
     allow_older: bool,
-    report: &(dyn Fn(String) + Sync),
+    progress: &ProgressReporter,
 ) -> Result<BTreeMap<String, NodeTarget>, BundleSelectionError> {
     let (location, id) = match source {
         ClusterUpdateSource::Index(location) => {
-            return select_from_index(nodes, location, keys, report).await;
+            return select_from_index(nodes, location, keys, progress).await;
         }
         ClusterUpdateSource::Bundle { location, id } => (location, id),
     };
@@ -148,7 +149,7 @@ async fn select_from_index(
     nodes: &[Node],
     index_location: &str,
     keys: &TrustedKeys,
-    report: &(dyn Fn(String) + Sync),
+    progress: &ProgressReporter,
 ) -> Result<BTreeMap<String, NodeTarget>, BundleSelectionError> {
     let catalog = ReleaseCatalog::load(index_location).await?;
     let mut targets = BTreeMap::new();
@@ -163,11 +164,11 @@ async fn select_from_index(
     for (ReportedSystem { version, board }, names) in names_by_system {
         let subject = format!("{} ({board})", names.join(", "));
         let target = if let Some(update) = catalog.find_update(board, version, keys).await? {
-            report(format!("{subject}: from {version} to {}", update.manifest.version));
-            update.describe_skipped_version().into_iter().for_each(report);
+            progress.report(format!("{subject}: from {version} to {}", update.manifest.version));
+            update.describe_skipped_version().into_iter().for_each(|line| progress.report(line));
             NodeTarget::Install { bundle_id: bundle_id(&update.manifest), location: update.location }
         } else {
-            report(format!("{subject}: {version} is up to date"));
+            progress.report(format!("{subject}: {version} is up to date"));
             NodeTarget::UpToDate
         };
         targets.extend(names.into_iter().map(|name| (name, target.clone())));

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use update_bundle::TrustedKeys;
 
 use super::releases::TestReleases;
+use crate::annotations::*;
 use crate::source::{location_for_board, read_head};
-use crate::*;
 
 #[derive(Clone)]
 pub(crate) struct SimulatedCluster {
@@ -29,7 +29,7 @@ pub(crate) struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    /// Creates nodes from their names and `osImage`. The command runs on `n1`.
+    /// Creates nodes from their names and `osImage`.
     pub(crate) fn new(releases: &TestReleases, systems: &[(&str, &str)]) -> Self {
         let nodes = systems.iter().map(|(name, os_image)| {
             let status = json!({
@@ -37,7 +37,7 @@ impl SimulatedCluster {
                 "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
                 "nodeInfo": {"osImage": os_image},
             });
-            ((*name).to_owned(), json!({"metadata": {"name": name}, "status": status}))
+            ((*name).to_owned(), json!({"metadata": {"name": name, "annotations": {}}, "status": status}))
         });
         Self {
             nodes: Arc::new(Mutex::new(nodes.collect())),
@@ -70,27 +70,6 @@ impl SimulatedCluster {
         ApiClient::new(router)
     }
 
-    pub(crate) async fn run(
-        &self,
-        source: ClusterUpdateSource,
-    ) -> Result<ClusterUpgradeOutcome, ClusterUpgradeError> {
-        let upgrade = ClusterUpgrade {
-            local_node: "n1".to_owned(),
-            voters: vec!["n1".to_owned()],
-            source,
-            keys: self.keys.clone(),
-            allow_older: false,
-        };
-        upgrade.run(self.client(), &|_| {}).await
-    }
-
-    /// Returns the description of the outcome after the local node is done, or the error.
-    pub(crate) async fn upgrade(&self, source: ClusterUpdateSource) -> Result<String, String> {
-        let mut outcome = self.run(source).await.map_err(|error| sys::format_error_chain(&error))?;
-        outcome.complete_pending();
-        Ok(outcome.to_string())
-    }
-
     pub(crate) fn node(&self, name: &str) -> Value {
         self.nodes.lock()[name].clone()
     }
@@ -100,11 +79,28 @@ impl SimulatedCluster {
     }
 
     pub(crate) fn set_request(&self, name: &str, request: &UpgradeRequest, progress: UpgradeProgress) {
-        let status = UpgradeStatus { id: request.id.clone(), boot: "x".into(), slot: "b".into(), progress };
-        self.nodes.lock().get_mut(name).unwrap()["metadata"]["annotations"] = json!({
-            UPGRADE_REQUEST_ANNOTATION: json!(request).to_string(),
-            UPGRADE_STATUS_ANNOTATION: json!(status).to_string(),
-        });
+        let status = UpgradeStatus {
+            id: request.id.clone(),
+            boot: "x".into(),
+            slot: "b".into(),
+            progress,
+            rolled_back: None,
+        };
+        self.annotate(
+            name,
+            &json!({
+                UPGRADE_REQUEST_ANNOTATION: json!(request).to_string(),
+                UPGRADE_STATUS_ANNOTATION: json!(status).to_string(),
+            }),
+        );
+    }
+
+    /// Applies a merge patch of the annotations.
+    fn annotate(&self, name: &str, changes: &Value) {
+        let mut nodes = self.nodes.lock();
+        let annotations = nodes.get_mut(name).unwrap()["metadata"]["annotations"].as_object_mut().unwrap();
+        annotations.extend(changes.as_object().unwrap().clone());
+        annotations.retain(|_, value| !value.is_null());
     }
 
     pub(crate) fn take_requests(&self) -> Vec<(String, String)> {
@@ -119,11 +115,11 @@ async fn patch_node(
     body: Bytes,
 ) -> Json<Value> {
     let patch: Value = serde_json::from_slice(&body).unwrap();
+    cluster.annotate(&name, &patch["metadata"]["annotations"]);
     if patch["spec"].is_object() {
         let mut nodes = cluster.nodes.lock();
         let node = nodes.get_mut(&name).unwrap();
         node["spec"] = patch["spec"].clone();
-        node["metadata"]["annotations"][annotations::UPGRADE_CORDON_ANNOTATION] = "true".into();
     }
     if let Some(request) = patch["metadata"]["annotations"][UPGRADE_REQUEST_ANNOTATION].as_str() {
         let request: UpgradeRequest = serde_json::from_str(request).unwrap();

@@ -27,6 +27,8 @@ impl TestReleases {
         let mut keys = TrustedKeys::default();
         keys.add_pem("test", &signing_key.public_key_pem()).unwrap();
         let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("keys")).unwrap();
+        fs::write(directory.path().join("keys/test.pem"), signing_key.public_key_pem()).unwrap();
         let root = directory.path().to_owned();
         let send_file = move |Path(name): Path<String>| {
             std::future::ready(fs::read(root.join(name)).map_err(|_| StatusCode::NOT_FOUND))

@@ -1,4 +1,4 @@
-//! Decides without I/O whether an automatic update may begin or continue, and how it has ended.
+//! Decides without I/O whether an update may begin or continue, and how it has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,7 @@ use machine_monitor::UpdateImpact;
 use super::record::{NodeUpdate, RunningUpdate};
 use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
 use crate::annotations::{
-    UPGRADE_STATUS_ANNOTATION, UpgradeProgress, UpgradeStatus, is_node_upgrading, is_rollback_reason,
-    parse_annotation,
+    UPGRADE_STATUS_ANNOTATION, UpgradeProgress, UpgradeStatus, is_node_upgrading, parse_annotation,
 };
 use crate::cluster_upgrade::plan::{UpgradeStep, UpgradeStopReason};
 use crate::cluster_upgrade::targets::{card_version, version_in_id};
@@ -25,8 +24,10 @@ pub(super) const SETTLING_TIME: Duration = Duration::from_secs(60);
 
 /// Why an update has ended or has not begun.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum UpdateEnd {
-    Installed(UpdateBackup),
+pub(crate) enum UpdateEnd {
+    Installed(Option<UpdateBackup>),
+    /// The owner has turned the window off, or has pressed Ctrl+C.
+    Cancelled,
     /// The cause is a whole sentence.
     HeldBack(String),
     LookupFailed {
@@ -38,7 +39,16 @@ pub(super) enum UpdateEnd {
     NodeFailed {
         node: String,
         error: String,
+        failure: NodeFailure,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeFailure {
+    /// The node has not booted the new version, for example after a failed drain or download.
+    NotInstalled,
+    RolledBack,
+    TimedOut,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -48,34 +58,57 @@ pub(super) enum UpdateAction {
     End(UpdateEnd),
 }
 
-/// What the leader knows about a running update.
+/// What the director knows about a running update.
 pub(super) struct UpdateObservation {
     pub(super) step: UpgradeStep,
-    /// How long this leader has seen the same step. A monotonic clock measures it, so a power cut causes no timeout.
+    /// How long this director has seen the same step. A monotonic clock measures it, so a power cut causes no timeout.
     pub(super) step_age: Duration,
     pub(super) risk: Option<String>,
-    pub(super) is_enabled: bool,
+    pub(super) is_cancelled: bool,
+    /// How long a risk or a node that is not Ready may delay the next node before the deadline.
+    pub(super) max_delay: Duration,
     pub(super) now: Timestamp,
 }
 
-pub(super) fn decide_update_action(update: &RunningUpdate, observation: UpdateObservation) -> UpdateAction {
-    let UpdateObservation { step, step_age, risk, is_enabled, now } = observation;
-    let is_settled = update.current_node.is_none() || step_age >= SETTLING_TIME;
+impl RunningUpdate {
+    pub(super) fn is_settled_after(&self, pause: Duration) -> bool {
+        self.current_node.is_none() || pause >= SETTLING_TIME
+    }
+}
+
+pub(super) fn decide_update_action(
+    update: &RunningUpdate,
+    nodes: &[Node],
+    observation: UpdateObservation,
+) -> UpdateAction {
+    let UpdateObservation { step, step_age, risk, is_cancelled, max_delay, now } = observation;
+    let is_settled = update.is_settled_after(step_age);
+    let is_overdue = now > update.deadline || step_age > max_delay;
     UpdateAction::End(match step {
         UpgradeStep::Done => UpdateEnd::Installed(update.backup),
         UpgradeStep::Stop(UpgradeStopReason::NodeFailed { node, reason }) => {
-            UpdateEnd::NodeFailed { node, error: reason }
+            let object = nodes.iter().find(|object| object.name_any() == node);
+            let rollback = object.and_then(|object| find_rollback(object, &update.nodes));
+            rollback.unwrap_or_else(|| UpdateEnd::NodeFailed {
+                error: format!("{node}: {reason}"),
+                node,
+                failure: NodeFailure::NotInstalled,
+            })
         }
         UpgradeStep::Wait(node) if step_age > NODE_UPGRADE_TIMEOUT => UpdateEnd::NodeFailed {
             node: node.clone(),
             error: ClusterUpgradeError::TimedOut { node }.to_string(),
+            failure: NodeFailure::TimedOut,
         },
         UpgradeStep::Wait(_) => return UpdateAction::Wait,
-        _ if !is_enabled => UpdateEnd::HeldBack("Automatic updates were turned off.".to_owned()),
-        UpgradeStep::Stop(reason) if now > update.deadline => {
+        _ if is_cancelled => UpdateEnd::Cancelled,
+        UpgradeStep::Upgrade(node) if update.requested_nodes.contains(&node) => {
+            UpdateEnd::HeldBack(format!("The request for {node} was removed or replaced."))
+        }
+        UpgradeStep::Stop(reason) if is_overdue => {
             UpdateEnd::HeldBack(format!("The next node had to wait, because {reason}."))
         }
-        _ if now > update.deadline => {
+        _ if is_overdue => {
             UpdateEnd::HeldBack(risk.unwrap_or_else(|| "The update was interrupted for too long.".to_owned()))
         }
         UpgradeStep::Upgrade(node) if risk.is_none() && is_settled => return UpdateAction::UpgradeNode(node),
@@ -83,48 +116,49 @@ pub(super) fn decide_update_action(update: &RunningUpdate, observation: UpdateOb
     })
 }
 
-/// Says in whole sentences why no node may reboot now. During an update, each problem that is not among the
+/// Says in whole sentences why no node should reboot now. During an update, each problem that is not among the
 /// `earlier_problems` counts, because the new version may have caused it.
-pub(super) fn find_risk(
+pub(crate) fn find_risks(
     nodes: &[Node],
     list: &ProblemList,
     earlier_problems: Option<&BTreeSet<String>>,
-    is_clock_set: bool,
-) -> Option<String> {
-    if !is_clock_set {
-        return Some(
-            "No time server has set the leader's clock, so the time of the window is not known.".to_owned(),
-        );
-    }
-    if let Some(node) = nodes.iter().find(|node| is_node_upgrading(node)) {
-        return Some(format!("Another upgrade of {} has not finished.", node.name_any()));
-    }
-    if let Some(node) = nodes.iter().find(|node| !is_node_ready(node)) {
-        return Some(format!("The node {} is not Ready.", node.name_any()));
+    has_tried_backup: bool,
+) -> Vec<String> {
+    let mut risks = Vec::new();
+    for node in nodes {
+        if is_node_upgrading(node) {
+            risks.push(format!("Another upgrade of {} has not finished.", node.name_any()));
+        } else if !is_node_ready(node) {
+            risks.push(format!("The node {} is not Ready.", node.name_any()));
+        }
     }
     let is_risk = |problem: &&ListedProblem| match problem.update_impact {
-        UpdateImpact::Blocks | UpdateImpact::BlocksAfterBackup | UpdateImpact::Unknown => true,
+        UpdateImpact::Blocks | UpdateImpact::Unknown => true,
+        UpdateImpact::BlocksAfterBackup => has_tried_backup,
         UpdateImpact::BlocksIfNew => earlier_problems.is_some_and(|ids| !ids.contains(&problem.id)),
         UpdateImpact::Harmless => false,
     };
-    if let Some(problem) = list.problems.iter().find(is_risk) {
+    risks.extend(list.problems.iter().filter(is_risk).map(|problem| {
         let object = problem.objects.first().map_or("the cluster", String::as_str);
-        return Some(format!("There was a problem with {object}: {}", problem.explanation));
-    }
-    if let Some(node) = list.silent_nodes.first() {
-        return Some(format!("The node {node} does not report its problems."));
-    }
-    (!list.is_complete).then(|| "The list of problems is incomplete.".to_owned())
+        format!("There was a problem with {object}: {}", problem.explanation)
+    }));
+    risks.extend(
+        list.silent_nodes.iter().map(|node| format!("The node {node} does not report its problems.")),
+    );
+    risks.extend((!list.is_complete).then(|| "The list of problems is incomplete.".to_owned()));
+    risks
 }
 
-/// Finds a node that has already left the version that it would get, also after a manual upgrade.
-pub(super) fn find_rollback(nodes: &[Node], updates: &BTreeMap<String, NodeUpdate>) -> Option<UpdateEnd> {
-    nodes.iter().find_map(|node| {
-        let status: UpgradeStatus = parse_annotation(node, UPGRADE_STATUS_ANNOTATION)?;
-        let UpgradeProgress::Failed(error) = status.progress else { return None };
-        let is_same_version = updates.get(&node.name_any())?.new_version == version_in_id(&status.id);
-        (is_same_version && is_rollback_reason(&error))
-            .then(|| UpdateEnd::NodeFailed { node: node.name_any(), error })
+/// Tells whether a node has already left the version that it would get, also after a manual upgrade.
+pub(super) fn find_rollback(node: &Node, updates: &BTreeMap<String, NodeUpdate>) -> Option<UpdateEnd> {
+    let status: UpgradeStatus = parse_annotation(node, UPGRADE_STATUS_ANNOTATION)?;
+    let UpgradeProgress::Failed(reason) = &status.progress else { return None };
+    let node = node.name_any();
+    let is_same_version = updates.get(&node)?.new_version == version_in_id(&status.id);
+    (is_same_version && status.is_rolled_back()).then(|| UpdateEnd::NodeFailed {
+        error: format!("{node}: {reason}"),
+        node,
+        failure: NodeFailure::RolledBack,
     })
 }
 
@@ -151,6 +185,11 @@ impl UpdateEnd {
             Self::Installed(backup) => {
                 (UpdateOutcome::Installed, describe_success(&version, backup, updates, nodes), String::new())
             }
+            Self::Cancelled => (
+                UpdateOutcome::HeldBack,
+                format!("{subject} is held back. Automatic updates were turned off."),
+                String::new(),
+            ),
             Self::HeldBack(cause) => {
                 (UpdateOutcome::HeldBack, format!("{subject} is held back. {cause}"), String::new())
             }
@@ -164,13 +203,13 @@ impl UpdateEnd {
                 format!("{subject} is held back, because its backup failed."),
                 error,
             ),
-            Self::NodeFailed { node, error } if is_rollback_reason(&error) => {
+            Self::NodeFailed { node, error, failure: NodeFailure::RolledBack } => {
                 let message = format!(
                     "Version {version} was rolled back on {node}, so no further node gets it automatically."
                 );
                 (UpdateOutcome::RolledBack, message, error)
             }
-            Self::NodeFailed { node, error } => {
+            Self::NodeFailed { node, error, .. } => {
                 (UpdateOutcome::Failed, format!("{subject} failed on {node}, and has stopped."), error)
             }
         };
@@ -181,7 +220,7 @@ impl UpdateEnd {
 
 fn describe_success(
     version: &str,
-    backup: UpdateBackup,
+    backup: Option<UpdateBackup>,
     updates: &BTreeMap<String, NodeUpdate>,
     nodes: &[Node],
 ) -> String {
@@ -189,12 +228,7 @@ fn describe_success(
         nodes.iter().filter(is_selected).map(ResourceExt::name_any).collect::<Vec<_>>().join(", ")
     };
     let updated_nodes = join_names(&|node| updates.contains_key(&node.name_any()));
-    let backup = match backup {
-        UpdateBackup::StateAndVolumes => "A backup was made first.",
-        UpdateBackup::StateOnly => {
-            "The cluster's state was copied first. Volumes were not backed up, because nightly backups are not set up."
-        }
-    };
+    let backup = backup.map(UpdateBackup::describe).unwrap_or_default();
     let message = format!("Version {version} was installed on {updated_nodes}. {backup}");
     match join_names(&|node| card_version(node).is_none()).as_str() {
         "" => message,

@@ -1,40 +1,35 @@
-//! Executes the decisions about automatic updates on the leader.
+//! Leads an update from node to node, both in the weekly window and for `kube-config upgrade --cluster`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use agent_socket::ProblemList;
-use api_client::{ApiClient, ApiError, ResourceApi};
+use agent_socket::{ProblemList, ProgressReporter};
+use api_client::{ApiClient, ApiError};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use kube_core::params::ListParams;
 use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
-use super::decisions::{
-    UpdateAction, UpdateEnd, UpdateObservation, decide_update_action, find_risk, find_rollback,
-    is_failure_obsolete,
-};
-use super::record::{NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord};
-use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
+use super::decisions::{NodeFailure, UpdateAction, UpdateEnd, UpdateObservation, decide_update_action};
+use super::record::{NodeUpdate, RunningUpdate, UpdateWindowError};
+use super::result::UpdateBackup;
 use crate::annotations::{
-    UPGRADE_STATUS_ANNOTATION, UpgradeStatus, cordon_patch, is_node_upgrading, is_rollback_reason,
-    parse_annotation,
+    UPGRADE_STATUS_ANNOTATION, UpgradeStatus, cordon_patch, is_node_upgrading, parse_annotation,
 };
-use crate::cluster_upgrade::plan::{UpgradeStep, next_step};
-use crate::cluster_upgrade::targets::{NodeTarget, card_version, select_targets, version_in_id};
+use crate::cluster_upgrade::plan::{NodeUpgradeState, UpgradeStep, next_step};
+use crate::cluster_upgrade::targets::{NodeTarget, card_version, version_in_id};
 use crate::cluster_upgrade::{
-    BundleSelectionError, ClusterUpdateSource, ClusterUpgradeError, current_attempt_id, patch_node,
-    unfinished_request_id, upgrade_node, upgrade_state_of,
+    ClusterUpgradeError, current_attempt_id, patch_node, unfinished_request_id, upgrade_node,
+    upgrade_state_of,
 };
 
 /// The longest time from the drain of one node to the drain of the next node. It includes the timeouts of an upgrade.
-const MAX_TIME_BETWEEN_NODES: SignedDuration = SignedDuration::from_hours(2);
+pub(crate) const MAX_TIME_BETWEEN_NODES: SignedDuration = SignedDuration::from_hours(2);
 /// The longest time from the start of the window to the drain of the first node. A first backup can take a whole day.
-const MAX_TIME_TO_FIRST_NODE: SignedDuration = SignedDuration::from_hours(4);
+pub(crate) const MAX_TIME_TO_FIRST_NODE: SignedDuration = SignedDuration::from_hours(4);
 
-/// What an automatic update needs from the leader's agent. Errors are texts, because they are only shown to the owner.
+/// What an update needs from the agent that directs it. Errors are texts, because they are only shown to the owner.
 pub trait UpdateHost: Sync {
     fn node_name(&self) -> &str;
     fn voters(&self) -> Vec<String>;
@@ -47,16 +42,41 @@ pub trait UpdateHost: Sync {
         &self,
         setting: Option<String>,
     ) -> impl Future<Output = Result<(String, TrustedKeys), String>> + Send;
+    /// Creates a client with the rights of an administrator.
+    fn create_client(&self) -> impl Future<Output = Result<ApiClient, String>> + Send;
     fn list_problems(&self) -> impl Future<Output = ProblemList> + Send;
     fn back_up(&self) -> impl Future<Output = Result<UpdateBackup, String>> + Send;
     fn report_progress(&self, message: &str);
 }
 
-/// Lives as long as its node leads.
+/// What differs between an automatic update and a manual upgrade, once they run.
+pub(crate) trait UpdateMode: Send {
+    /// How long a risk may delay the next node before the update's deadline.
+    const MAX_DELAY: Duration;
+
+    fn is_cancelled(&self) -> bool;
+    /// Returns why the next node has to wait.
+    fn find_risk(
+        &mut self,
+        update: &RunningUpdate,
+        nodes: &[Node],
+    ) -> impl Future<Output = Option<String>> + Send;
+    /// Returns the address or path at which `node` finds the bundle `location`.
+    fn offer_bundle(
+        &mut self,
+        location: &str,
+        node: &str,
+        nodes: &[Node],
+    ) -> impl Future<Output = Result<String, String>> + Send;
+    fn save(&mut self, update: RunningUpdate) -> impl Future<Output = Result<(), UpdateWindowError>> + Send;
+    fn report(&mut self, line: String) -> impl Future<Output = ()> + Send;
+}
+
+/// Keeps only a timer. All other state is in the API, so a new director continues after a reboot or a power cut.
 pub struct UpdateDirector<'a, H> {
-    host: &'a H,
-    /// The last step of the running update, and since when this leader has seen it.
-    last_step: Option<(UpgradeStep, Instant)>,
+    pub(super) host: &'a H,
+    /// The last step of the running update, and since when this director has seen it.
+    pub(super) last_step: Option<(UpgradeStep, Instant)>,
 }
 
 impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
@@ -64,157 +84,47 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
         Self { host, last_step: None }
     }
 
-    /// Does what is due now. The future may be dropped at any time, and a failed step can be repeated.
-    pub async fn run_step(&mut self, client: &ApiClient) -> Result<(), UpdateWindowError> {
-        let mut record = UpdateWindowRecord::read(client).await?;
-        let nodes = ResourceApi::<Node>::all(client.clone()).list(&ListParams::default()).await?.items;
-        if let Some(update) = record.state.running.clone() {
-            return self.continue_update(client, record, update, &nodes).await;
-        }
-        self.last_step = None;
-        let old_state = record.state.clone();
-        if let Some(window_start) = record.unused_window(self.host.now()) {
-            self.begin_update(&mut record, window_start, &nodes).await;
-        } else if record.state.last_result.as_ref().is_some_and(|result| is_failure_obsolete(result, &nodes))
-        {
-            record.dismiss_failure();
-        }
-        if record.state == old_state { Ok(()) } else { record.write(client).await }
-    }
-
-    /// A failed lookup and a risk leave the window unused, so that the next step tries again.
-    async fn begin_update(&self, record: &mut UpdateWindowRecord, window_start: Timestamp, nodes: &[Node]) {
-        let index = record.settings.as_ref().and_then(|settings| settings.index.clone());
-        let lookup = async {
-            let (index, keys) = self.host.load_index_and_keys(index).await?;
-            find_node_updates(nodes, index, &keys, &|_| {}).await.map_err(|error| format_error_chain(&error))
-        };
-        let updates = match lookup.await {
-            Ok(updates) => updates,
-            // The rollback would count as resolved.
-            Err(_)
-                if record
-                    .state
-                    .last_result
-                    .as_ref()
-                    .is_some_and(|last| last.outcome == UpdateOutcome::RolledBack) =>
-            {
-                return;
-            }
-            Err(error) => {
-                return self.set_result(record, UpdateEnd::LookupFailed { error }, &BTreeMap::new(), nodes);
-            }
-        };
-        if updates.is_empty() {
-            record.state.used_window = Some(window_start);
-            return record.dismiss_failure();
-        }
-        if let Some(end) = find_rollback(nodes, &updates) {
-            record.state.used_window = Some(window_start);
-            return self.set_result(record, end, &updates, nodes);
-        }
-        let problems = self.host.list_problems().await;
-        let stopped =
-            record.state.stopped.as_ref().filter(|stopped| {
-                updates.values().any(|update| stopped.versions.contains(&update.new_version))
-            });
-        let risk = find_risk(
-            nodes,
-            &problems,
-            stopped.map(|stopped| &stopped.earlier_problems),
-            self.host.is_clock_set().await,
-        );
-        let earlier_failure =
-            || Some(format!("This version did not work on {}.", stopped?.failed_node.as_ref()?));
-        if let Some(risk) = risk.or_else(earlier_failure) {
-            return self.set_result(record, UpdateEnd::HeldBack(risk), &updates, nodes);
-        }
-        record.state.used_window = Some(window_start);
-        self.host.report_progress("making a backup");
-        match self.host.back_up().await {
-            Ok(backup) => {
-                record.dismiss_failure();
-                record.state.running = Some(RunningUpdate {
-                    nodes: updates,
-                    backup,
-                    earlier_problems: problems.problems.into_iter().map(|problem| problem.id).collect(),
-                    current_node: None,
-                    deadline: window_start + MAX_TIME_TO_FIRST_NODE,
-                });
-            }
-            Err(error) => self.set_result(record, UpdateEnd::BackupFailed { error }, &updates, nodes),
-        }
-    }
-
-    async fn continue_update(
+    /// Takes the next step of a running update. Returns `None` until the update has ended.
+    pub(crate) async fn advance<M: UpdateMode>(
         &mut self,
         client: &ApiClient,
-        mut record: UpdateWindowRecord,
-        update: RunningUpdate,
+        mode: &mut M,
+        mut update: RunningUpdate,
         nodes: &[Node],
-    ) -> Result<(), UpdateWindowError> {
+    ) -> Result<Option<UpdateEnd>, UpdateWindowError> {
         if revert_interrupted_drain(client, &update, nodes).await? {
-            return Ok(());
+            return Ok(None);
         }
-        let observation = self.observe(&update, nodes, record.settings.is_some()).await;
-        let is_waiting_for_node = matches!(observation.step, UpgradeStep::Wait(_));
-        let end = match decide_update_action(&update, observation) {
-            UpdateAction::Wait => return Ok(()),
-            UpdateAction::End(end) => end,
-            UpdateAction::UpgradeNode(node) => {
-                let deadline = self.host.now() + MAX_TIME_BETWEEN_NODES;
-                if update.current_node.as_ref() != Some(&node) {
-                    record.state.running =
-                        Some(RunningUpdate { current_node: Some(node.clone()), deadline, ..update.clone() });
-                    record.write(client).await?;
-                }
-                let NodeUpdate { request_id, location, .. } = &update.nodes[&node];
-                let report = |line: String| self.host.report_progress(&line);
-                match upgrade_node(client, &node, request_id, location.clone(), false, &report).await {
-                    Ok(()) => return Ok(()),
-                    // The API may have stored the change despite the error. The next step reads the Node again.
-                    Err(ClusterUpgradeError::ChangeNode { source, .. }) => return Err(source.into()),
-                    Err(error) => UpdateEnd::NodeFailed { node, error: format_error_chain(&error) },
-                }
+        let states = list_node_states(&update.nodes, nodes, &self.host.voters(), self.host.node_name());
+        for state in states.iter().filter(|state| state.is_requested) {
+            if update.requested_nodes.insert(state.name.clone()) {
+                mode.save(update.clone()).await?;
             }
-        };
-        let failed_node = match &end {
-            UpdateEnd::NodeFailed { node, error } if is_waiting_for_node || is_rollback_reason(error) => {
-                Some(node.clone())
-            }
-            _ => None,
-        };
-        if update.current_node.is_some() {
-            let versions = update.nodes.values().map(|update| update.new_version.clone()).collect();
-            let stopped = StoppedUpdate { versions, earlier_problems: update.earlier_problems, failed_node };
-            record.state.stopped = Some(stopped).filter(|_| !matches!(end, UpdateEnd::Installed(_)));
         }
-        record.state.running = None;
-        record.state.last_result = None;
-        self.set_result(&mut record, end, &update.nodes, nodes);
-        record.write(client).await
-    }
-
-    async fn observe(
-        &mut self,
-        update: &RunningUpdate,
-        nodes: &[Node],
-        is_enabled: bool,
-    ) -> UpdateObservation {
-        let voters = self.host.voters();
-        let state_of = |node: &Node| {
-            let id = update.nodes.get(&node.name_any()).map(|update| &update.request_id);
-            upgrade_state_of(node, id, &voters, self.host.node_name())
-        };
-        let step = next_step(&nodes.iter().map(state_of).collect::<Vec<_>>());
+        let step = next_step(&states);
         let step_age = self.measure_step_age(&step);
-        let risk = if matches!(step, UpgradeStep::Upgrade(_)) {
-            let problems = self.host.list_problems().await;
-            find_risk(nodes, &problems, Some(&update.earlier_problems), self.host.is_clock_set().await)
-        } else {
-            None
-        };
-        UpdateObservation { step, step_age, risk, is_enabled, now: self.host.now() }
+        let may_be_next = matches!(step, UpgradeStep::Upgrade(_)) && update.is_settled_after(step_age);
+        let risk = if may_be_next { mode.find_risk(&update, nodes).await } else { None };
+        let (is_cancelled, now) = (mode.is_cancelled(), self.host.now());
+        let observation =
+            UpdateObservation { step, step_age, risk, is_cancelled, max_delay: M::MAX_DELAY, now };
+        match decide_update_action(&update, nodes, observation) {
+            UpdateAction::Wait => Ok(None),
+            UpdateAction::End(end) => Ok(Some(end)),
+            UpdateAction::UpgradeNode(node) => {
+                if update.current_node.as_ref() != Some(&node) {
+                    (update.current_node, update.deadline) =
+                        (Some(node.clone()), now + MAX_TIME_BETWEEN_NODES);
+                    mode.save(update.clone()).await?;
+                }
+                let error = start_node(client, mode, &update, &node, nodes).await?;
+                Ok(error.map(|error| UpdateEnd::NodeFailed {
+                    node,
+                    error,
+                    failure: NodeFailure::NotInstalled,
+                }))
+            }
+        }
     }
 
     fn measure_step_age(&mut self, step: &UpgradeStep) -> Duration {
@@ -222,25 +132,42 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
         self.last_step.take_if(|(last_step, _)| last_step != step);
         now - self.last_step.get_or_insert_with(|| (step.clone(), now)).1
     }
+}
 
-    /// A repeated result keeps its first time, so that the cards get no write for each attempt.
-    fn set_result(
-        &self,
-        record: &mut UpdateWindowRecord,
-        end: UpdateEnd,
-        updates: &BTreeMap<String, NodeUpdate>,
-        nodes: &[Node],
-    ) {
-        let result = end.into_result(updates, nodes, self.host.now());
-        let last_result = record.state.last_result.clone();
-        if last_result.is_none_or(|last| UpdateResult { time: result.time, ..last } != result) {
-            self.host.report_progress(&result.message);
-            record.state.last_result = Some(result);
+/// Drains a node and requests its upgrade. Returns the text of an error that ends the update.
+async fn start_node(
+    client: &ApiClient,
+    mode: &mut impl UpdateMode,
+    update: &RunningUpdate,
+    node: &str,
+    nodes: &[Node],
+) -> Result<Option<String>, ApiError> {
+    let NodeUpdate { request_id, location, .. } = &update.nodes[node];
+    let from = match mode.offer_bundle(location, node, nodes).await {
+        Ok(from) => from,
+        Err(error) => return Ok(Some(format!("{node}: cannot offer {location}: {error}"))),
+    };
+    let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
+    let upgrade = async move {
+        let progress = ProgressReporter::new(move |line| drop(sender.send(line)));
+        upgrade_node(client, node, request_id, from, update.allow_older, &progress).await
+    };
+    let report_lines = async {
+        while let Some(line) = lines.recv().await {
+            mode.report(line).await;
         }
+    };
+    match tokio::join!(upgrade, report_lines).0 {
+        Ok(()) => Ok(None),
+        // The API may have stored the change despite the error. The next step reads the Node again.
+        Err(ClusterUpgradeError::ChangeNode { source, .. } | ClusterUpgradeError::ListNodes(source)) => {
+            Err(source)
+        }
+        Err(error) => Ok(Some(format_error_chain(&error))),
     }
 }
 
-/// Uncordons the node that an earlier leader has drained without requesting its upgrade, because this leader may continue
+/// Uncordons the node that an earlier step has drained without requesting its upgrade, because the update may continue
 /// with another node, or stop. Returns whether there was such a node.
 async fn revert_interrupted_drain(
     client: &ApiClient,
@@ -254,14 +181,24 @@ async fn revert_interrupted_drain(
     }
 }
 
-/// Returns the newest release of the index for each card that lacks it. Calls `report` with a line for each board.
-pub async fn find_node_updates(
+pub(crate) fn list_node_states(
+    updates: &BTreeMap<String, NodeUpdate>,
     nodes: &[Node],
-    index: String,
-    keys: &TrustedKeys,
-    report: &(dyn Fn(String) + Sync),
-) -> Result<BTreeMap<String, NodeUpdate>, BundleSelectionError> {
-    let mut targets = select_targets(nodes, &ClusterUpdateSource::Index(index), keys, false, report).await?;
+    voters: &[String],
+    directing_node: &str,
+) -> Vec<NodeUpgradeState> {
+    let state_of = |node: &Node| {
+        let id = updates.get(&node.name_any()).map(|update| &update.request_id);
+        upgrade_state_of(node, id, voters, directing_node)
+    };
+    nodes.iter().map(state_of).collect()
+}
+
+/// Returns the request for each node whose target is a bundle.
+pub(crate) fn plan_node_updates(
+    nodes: &[Node],
+    mut targets: BTreeMap<String, NodeTarget>,
+) -> BTreeMap<String, NodeUpdate> {
     let statuses: Vec<UpgradeStatus> =
         nodes.iter().filter_map(|node| parse_annotation(node, UPGRADE_STATUS_ANNOTATION)).collect();
     let updates = nodes.iter().filter_map(|node| {
@@ -269,12 +206,28 @@ pub async fn find_node_updates(
             return None;
         };
         let update = NodeUpdate {
-            old_version: card_version(node)?.to_owned(),
+            old_version: card_version(node).unwrap_or_default().to_owned(),
             new_version: version_in_id(&bundle_id).to_owned(),
             location,
             request_id: current_attempt_id(&bundle_id, &statuses),
         };
         Some((node.name_any(), update))
     });
-    Ok(updates.collect())
+    updates.collect()
+}
+
+/// Repeats `list_problems` until the list is complete. On a slow board, the first lists of the API take longer than one call
+/// waits for them.
+pub async fn list_all_problems<F: Future<Output = ProblemList>>(
+    list_problems: impl Fn() -> F,
+) -> ProblemList {
+    const ATTEMPTS: u32 = 10;
+    let mut list = ProblemList::default();
+    for _ in 0..ATTEMPTS {
+        list = list_problems().await;
+        if list.is_complete {
+            break;
+        }
+    }
+    list
 }

@@ -3,18 +3,20 @@
 //! The leader calls [`UpdateDirector::run_step`] repeatedly. A ConfigMap has the setting and the bundles of the running
 //! update, and the Nodes have their progress. So after a reboot or a power cut, any leader continues the same update.
 
-mod decisions;
-mod director;
+mod automatic;
+pub(crate) mod decisions;
+pub(crate) mod director;
 pub(crate) mod record;
-mod result;
+pub(crate) mod result;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use director::{UpdateDirector, UpdateHost, find_node_updates};
+pub use automatic::find_node_updates;
+pub use director::{UpdateDirector, UpdateHost, list_all_problems};
 pub use record::{
     NodeUpdate, RunningUpdate, StoppedUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
     UpdateWindowSettings, UpdateWindowState,
 };
-pub use result::{UpdateBackup, UpdateOutcome, UpdateResult};
+pub use result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 pub use schedule::{InvalidWindowError, WeeklyWindow};

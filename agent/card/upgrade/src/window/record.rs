@@ -2,6 +2,7 @@
 //! this version begins, so fields are only added, with defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
 use jiff::{SignedDuration, Timestamp};
@@ -15,6 +16,13 @@ use super::schedule::WeeklyWindow;
 
 /// One failed request to the update index must not wake the owner.
 const LOOKUP_FAULT_DELAY: SignedDuration = SignedDuration::from_mins(30);
+/// An owner who sets up notifications is not told of an update that is older.
+const MAX_ANNOUNCED_AGE: SignedDuration = SignedDuration::from_hours(72);
+/// A timer until the window would miss that a time server sets the clock.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RUNNING_STEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Each attempt to begin an update requests the update index, and can make a backup.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "bramble-update-window";
 const SETTINGS_FIELD: &str = "settings.json";
@@ -68,16 +76,22 @@ pub struct StoppedUpdate {
 pub struct RunningUpdate {
     /// The bundles are selected once, so that a new leader neither retries a failure nor takes a still newer release.
     pub nodes: BTreeMap<String, NodeUpdate>,
-    pub backup: UpdateBackup,
+    /// Only a manual upgrade can lack a backup.
+    pub backup: Option<UpdateBackup>,
     /// The ids of the problems that existed before the update.
     pub earlier_problems: BTreeSet<String>,
     /// The node whose drain began last.
     pub current_node: Option<String>,
     /// No further node is drained after this time. Otherwise, nodes could reboot at noon after a long power cut.
     pub deadline: Timestamp,
+    /// The nodes that have got their request. A node gets no second request, which could undo a later upgrade.
+    #[serde(default)]
+    pub requested_nodes: BTreeSet<String>,
+    #[serde(default)]
+    pub allow_older: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeUpdate {
     pub old_version: String,
@@ -174,6 +188,21 @@ impl UpdateWindowRecord {
         let has_fault =
             !self.is_off() && self.state.last_result.as_ref().and_then(UpdateResult::to_fault).is_some();
         has_fault || self.state.running.is_some() || self.unused_window(now).is_some()
+    }
+
+    /// Returns the pause after a step that began with `before`, or `None` if only a change of the ConfigMap needs a step.
+    pub fn next_step_delay(&self, before: &Self, now: Timestamp) -> Option<Duration> {
+        if self.settings != before.settings || self.state.running.is_some() {
+            return Some(RUNNING_STEP_INTERVAL);
+        }
+        (!self.is_off()).then(|| if self.needs_step(now) { RETRY_INTERVAL } else { CLOCK_CHECK_INTERVAL })
+    }
+
+    /// Returns the last update if it has succeeded recently. A failure reaches the owner as a problem.
+    pub fn into_recent_success(self, now: Timestamp) -> Option<UpdateResult> {
+        self.state.last_result.filter(|result| {
+            result.outcome == UpdateOutcome::Installed && now.duration_since(result.time) < MAX_ANNOUNCED_AGE
+        })
     }
 
     /// Whether the leader may still drain a node, so that a manual upgrade has to wait.

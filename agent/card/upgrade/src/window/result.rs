@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
 /// What was saved before an update.
@@ -11,8 +11,19 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "camelCase")]
 pub enum UpdateBackup {
     StateAndVolumes,
-    /// Nightly backups are not set up, so the leader has saved an automatic copy.
+    /// Nightly backups are not set up, so the directing node has saved an automatic copy.
     StateOnly,
+}
+
+impl UpdateBackup {
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::StateAndVolumes => "A backup was made first.",
+            Self::StateOnly => {
+                "The cluster's state was copied first. Volumes were not backed up, because nightly backups are not set up."
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +75,23 @@ impl UpdateResult {
             explanation: self.message.clone(),
             next_step: next_step.to_owned(),
             detail: self.detail.clone(),
-            update_impact: machine_monitor::UpdateImpact::Harmless,
+            update_impact: UpdateImpact::Harmless,
             ..ObjectFault::default()
         })
+    }
+}
+
+/// Returns the problem of a leader whose steps fail with the error `detail`.
+pub fn failing_window_fault(detail: String) -> ObjectFault {
+    ObjectFault {
+        reason: "UpdateWindowFailing".to_owned(),
+        explanation: "Automatic updates do not work, because the leader cannot read or store their state."
+            .to_owned(),
+        next_step:
+            "Run `kube-config upgrade --window`, and read the leader's log with `journalctl -u bramble`."
+                .to_owned(),
+        detail,
+        update_impact: UpdateImpact::Harmless,
+        ..ObjectFault::default()
     }
 }

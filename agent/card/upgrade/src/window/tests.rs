@@ -1,90 +1,23 @@
 //! Runs automatic updates on a simulated cluster with a simulated clock.
 
-use std::time::Instant;
+use agent_socket::{ProblemList, ProgressReporter};
+use jiff::SignedDuration;
+use machine_monitor::UpdateImpact::{Blocks, BlocksAfterBackup, BlocksIfNew, Harmless};
 
-use agent_socket::{ListedProblem, ProblemList};
-use jiff::{SignedDuration, Timestamp};
-use parking_lot::Mutex;
-use update_bundle::TrustedKeys;
-
-use super::decisions::find_risk;
+use super::decisions::find_risks;
 use super::*;
+use crate::annotations::{ROLLBACK_REASON, UpgradeProgress, cordon_patch};
 use crate::cluster_upgrade::{patch_node, upgrade_node};
-use crate::testing::{SimulatedCluster, TestReleases};
-use crate::{ClusterUpdateSource, ROLLBACK_REASON, UpgradeProgress, cordon_patch};
+use crate::testing::{SimulatedAgent, TestReleases, list_of};
 
-const FIRST_WINDOW: &str = "2027-01-03T03:00Z";
 const WEEK_MINUTES: i64 = 7 * 24 * 60;
 
-struct SimulatedLeader {
-    cluster: SimulatedCluster,
-    releases: TestReleases,
-    name: &'static str,
-    origin: Instant,
-    /// The time since the start of the first window.
-    minutes: Mutex<i64>,
-    is_clock_set: bool,
-    problems: ProblemList,
-    backup: Result<UpdateBackup, String>,
-    backup_count: Mutex<u32>,
-}
-
-impl UpdateHost for SimulatedLeader {
-    fn node_name(&self) -> &str {
-        self.name
-    }
-
-    fn voters(&self) -> Vec<String> {
-        ["n1", "n2", "n3"].map(str::to_owned).into()
-    }
-
-    fn now(&self) -> Timestamp {
-        FIRST_WINDOW.parse::<Timestamp>().unwrap() + SignedDuration::from_mins(*self.minutes.lock())
-    }
-
-    fn monotonic_now(&self) -> Instant {
-        self.origin + SignedDuration::from_mins(*self.minutes.lock()).unsigned_abs()
-    }
-
-    async fn is_clock_set(&self) -> bool {
-        self.is_clock_set
-    }
-
-    async fn load_index_and_keys(&self, _: Option<String>) -> Result<(String, TrustedKeys), String> {
-        Ok((self.releases.path("update-index.json"), self.releases.keys.clone()))
-    }
-
-    async fn list_problems(&self) -> ProblemList {
-        self.problems.clone()
-    }
-
-    async fn back_up(&self) -> Result<UpdateBackup, String> {
-        *self.backup_count.lock() += 1;
-        self.backup.clone()
-    }
-
-    fn report_progress(&self, _: &str) {}
-}
-
-impl SimulatedLeader {
+impl SimulatedAgent {
     async fn start() -> Self {
         let mut releases = TestReleases::start().await;
         releases.publish("rpi-3", "0.2.0");
         let card = "Bramble 0.1.0 (rpi-3)";
-        let leader = Self {
-            cluster: SimulatedCluster::new(
-                &releases,
-                &[("n1", card), ("n2", card), ("n3", card), ("pc", "Debian")],
-            ),
-            releases,
-            name: "n1",
-            origin: Instant::now(),
-            minutes: Mutex::new(0),
-            is_clock_set: true,
-            problems: list_of(&[]),
-            backup: Ok(UpdateBackup::StateOnly),
-            backup_count: Mutex::new(0),
-        };
+        let leader = Self::new(releases, &[("n1", card), ("n2", card), ("n3", card), ("pc", "Debian")]);
         leader.set_window(Some("sun 03:00 UTC")).await;
         leader
     }
@@ -109,7 +42,7 @@ impl SimulatedLeader {
             }
             *self.minutes.lock() += 1;
         }
-        self.cluster.take_requests().into_iter().map(|(node, _)| node).collect::<Vec<_>>().join(" ")
+        self.take_requested_nodes()
     }
 
     async fn lead_in_week(&self, week: i64) -> String {
@@ -123,19 +56,13 @@ impl SimulatedLeader {
     }
 
     async fn upgrade_manually(&self) -> Result<String, String> {
-        self.cluster.upgrade(ClusterUpdateSource::Index(self.releases.path("update-index.json"))).await
+        self.upgrade(self.local_index()).await
     }
-}
-
-fn list_of(ids: &[&str]) -> ProblemList {
-    let problem =
-        |id: &&str| ListedProblem { id: (*id).into(), explanation: (*id).into(), ..ListedProblem::default() };
-    ProblemList { problems: ids.iter().map(problem).collect(), is_complete: true, silent_nodes: Vec::new() }
 }
 
 #[tokio::test]
 async fn release_is_installed_in_the_window_after_one_backup() {
-    let leader = SimulatedLeader::start().await;
+    let leader = SimulatedAgent::start().await;
     *leader.minutes.lock() = 120;
     assert_eq!(leader.lead(10).await, "");
     assert_eq!(leader.lead_in_week(1).await, "n2 n3 n1");
@@ -149,7 +76,7 @@ async fn release_is_installed_in_the_window_after_one_backup() {
 #[tokio::test]
 async fn next_leader_finishes_the_same_release_after_any_step() {
     for steps in 1..=6 {
-        let mut leader = SimulatedLeader::start().await;
+        let mut leader = SimulatedAgent::start().await;
         let first_nodes = leader.lead(steps).await;
         leader.name = "n3";
         leader.releases.publish("rpi-3", "0.3.0");
@@ -162,7 +89,7 @@ async fn next_leader_finishes_the_same_release_after_any_step() {
 
 #[tokio::test]
 async fn rollback_stops_updates_until_the_next_release() {
-    let mut leader = SimulatedLeader::start().await;
+    let mut leader = SimulatedAgent::start().await;
     leader
         .cluster
         .answers
@@ -179,7 +106,7 @@ async fn rollback_stops_updates_until_the_next_release() {
 
 #[tokio::test]
 async fn failed_download_is_repeated_in_the_next_window() {
-    let leader = SimulatedLeader::start().await;
+    let leader = SimulatedAgent::start().await;
     leader.cluster.answers.lock().insert("n3".into(), UpgradeProgress::Failed("connection lost".into()));
     assert_eq!(leader.lead(20).await, "n2 n3");
     leader.assert_result(UpdateOutcome::Failed, "failed on n3").await;
@@ -189,7 +116,7 @@ async fn failed_download_is_repeated_in_the_next_window() {
 
 #[tokio::test]
 async fn node_that_does_not_return_stops_this_update_and_the_next() {
-    let leader = SimulatedLeader::start().await;
+    let leader = SimulatedAgent::start().await;
     leader.cluster.answers.lock().insert("n2".into(), UpgradeProgress::Running);
     assert_eq!(leader.lead(70).await, "n2");
     leader.assert_result(UpdateOutcome::Failed, "failed on n2").await;
@@ -202,20 +129,20 @@ async fn node_that_does_not_return_stops_this_update_and_the_next() {
 
 #[tokio::test]
 async fn drained_node_does_not_reboot_after_another_node_has_failed() {
-    let cluster = &SimulatedLeader::start().await.cluster;
-    let fail_other_node = |_| {
-        cluster.nodes.lock().get_mut("n3").unwrap()["status"]["conditions"][0]["status"] = "Unknown".into()
-    };
+    let cluster = &SimulatedAgent::start().await.cluster;
+    let nodes = cluster.nodes.clone();
+    let fail_other_node = ProgressReporter::new(move |_| {
+        nodes.lock().get_mut("n3").unwrap()["status"]["conditions"][0]["status"] = "Unknown".into();
+    });
     upgrade_node(&cluster.client(), "n2", "id", String::new(), false, &fail_other_node).await.unwrap_err();
     assert!(cluster.take_requests().is_empty() && cluster.node("n2")["spec"]["unschedulable"].is_null());
 }
 
 #[tokio::test]
 async fn failed_backup_is_a_problem_until_the_owner_upgrades() {
-    let mut leader = SimulatedLeader::start().await;
+    let mut leader = SimulatedAgent::start().await;
     leader.backup = Err("the disk is full".into());
     assert_eq!(leader.lead(10).await, "");
-    assert_eq!(*leader.backup_count.lock(), 1);
     leader.assert_result(UpdateOutcome::HeldBack, "backup failed").await;
     leader.upgrade_manually().await.unwrap();
     leader.lead(1).await;
@@ -224,7 +151,7 @@ async fn failed_backup_is_a_problem_until_the_owner_upgrades() {
 
 #[tokio::test]
 async fn update_begins_when_its_obstacles_end_within_the_window() {
-    let mut leader = SimulatedLeader::start().await;
+    let mut leader = SimulatedAgent::start().await;
     std::fs::remove_file(leader.releases.path("update-index.json")).unwrap();
     assert_eq!(leader.lead(3).await, "");
     leader.assert_result(UpdateOutcome::Failed, "could not look for").await;
@@ -236,28 +163,28 @@ async fn update_begins_when_its_obstacles_end_within_the_window() {
     leader.is_clock_set = false;
     assert_eq!(leader.lead(3).await, "");
     leader.assert_result(UpdateOutcome::HeldBack, "No time server").await;
-    (leader.is_clock_set, leader.problems) = (true, list_of(&["Node/n3/voltage"]));
+    (leader.is_clock_set, leader.problems) = (true, list_of(&[("voltage", Blocks)]));
     assert_eq!(leader.lead(3).await, "");
     leader.assert_result(UpdateOutcome::HeldBack, "voltage").await;
-    leader.problems = list_of(&["Deployment/d/web/PodsFail"]);
+    leader.problems = list_of(&[("PodsFail", BlocksIfNew)]);
     assert_eq!(leader.lead(10).await, "n2 n3 n1");
 }
 
 #[tokio::test]
 async fn application_that_fails_after_the_first_node_stops_the_update() {
-    let mut leader = SimulatedLeader::start().await;
+    let mut leader = SimulatedAgent::start().await;
     assert_eq!(leader.lead(3).await, "n2");
-    leader.problems = list_of(&["Deployment/d/web/PodsFail"]);
+    leader.problems = list_of(&[("PodsFail", BlocksIfNew)]);
     assert_eq!(leader.lead(125).await, "");
     leader.assert_result(UpdateOutcome::HeldBack, "PodsFail").await;
     assert_eq!(leader.lead_in_week(1).await, "");
-    leader.problems = list_of(&["reported/Cluster/UpdateHeldBack"]);
+    leader.problems = list_of(&[("UpdateHeldBack", Harmless)]);
     assert_eq!(leader.lead_in_week(2).await, "n3 n1");
 }
 
 #[tokio::test]
 async fn long_power_cut_during_a_drain_postpones_the_update_and_leaves_no_cordon() {
-    let leader = SimulatedLeader::start().await;
+    let leader = SimulatedAgent::start().await;
     assert_eq!(leader.lead(2).await, "n2");
     let (mut record, client) = (leader.record().await, leader.cluster.client());
     record.state.running.as_mut().unwrap().current_node = Some("n3".into());
@@ -272,9 +199,7 @@ async fn long_power_cut_during_a_drain_postpones_the_update_and_leaves_no_cordon
 
 #[tokio::test]
 async fn manual_upgrade_is_refused_until_the_update_is_turned_off() {
-    let leader = SimulatedLeader::start().await;
-    // The command compares the deadline with the real clock.
-    *leader.minutes.lock() = 10_000 * WEEK_MINUTES;
+    let leader = SimulatedAgent::start().await;
     assert_eq!(leader.lead(2).await, "n2");
     assert!(leader.upgrade_manually().await.unwrap_err().contains("an automatic update is running"));
     leader.set_window(None).await;
@@ -284,20 +209,43 @@ async fn manual_upgrade_is_refused_until_the_update_is_turned_off() {
 }
 
 #[test]
-fn problems_of_nodes_and_data_and_unknown_problems_are_risks() {
-    let is_risk = |list: ProblemList| find_risk(&[], &list, None, true).is_some();
-    for (id, expected) in [
-        ("Node/n1/disk-full", true),
-        ("Cluster/NoSpareVoter", true),
-        ("reported/Node/n1/CertificateNotRenewed", true),
-        ("reported/PersistentVolumeClaim/d/db/CopyFailed", true),
-        ("reported/Cluster/BackupOverdue", true),
-        ("reported/Cluster/UpdateHeldBack", false),
-        ("reported/Ingress/d/web/CertificateExpired", false),
-        ("Cluster/time-server", false),
-    ] {
-        assert_eq!(is_risk(list_of(&[id])), expected, "{id}");
-    }
+fn unknown_problems_are_risks() {
+    let is_risk = |list: ProblemList| !find_risks(&[], &list, None, true).is_empty();
+    assert!(!is_risk(list_of(&[])));
     assert!(is_risk(ProblemList { is_complete: false, ..list_of(&[]) }));
     assert!(is_risk(ProblemList { silent_nodes: vec!["n2".into()], ..list_of(&[]) }));
+}
+
+#[tokio::test]
+async fn failed_backup_is_repeated_in_the_same_window_although_it_is_a_problem() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.backup = Err("the server is off".into());
+    assert_eq!(leader.lead(1).await, "");
+    (leader.backup, leader.problems) =
+        (Ok(UpdateBackup::StateAndVolumes), list_of(&[("BackupFailed", BlocksAfterBackup)]));
+    assert_eq!(leader.lead(5).await, "", "no node reboots while a volume lacks its backup");
+    assert_eq!(*leader.backup_count.lock(), 2);
+    leader.problems = list_of(&[]);
+    assert_eq!(leader.lead(10).await, "n2 n3 n1");
+}
+
+#[tokio::test]
+async fn window_waits_for_a_manual_upgrade() {
+    let leader = SimulatedAgent::start().await;
+    leader.request(leader.local_index(), true).await.unwrap();
+    assert_eq!(leader.lead(5).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "A manual upgrade is running on n1").await;
+}
+
+#[tokio::test]
+async fn manual_upgrade_yields_to_an_update_that_an_older_leader_has_begun() {
+    let leader = SimulatedAgent::start().await;
+    leader.request(leader.local_index(), true).await.unwrap();
+    let mut record = leader.record().await;
+    let update =
+        r#"{"nodes": {}, "backup": "stateOnly", "earlierProblems": [], "deadline": "2500-01-01T00:00:00Z"}"#;
+    record.state.running = Some(serde_json::from_str(update).unwrap());
+    record.write(&leader.cluster.client()).await.unwrap();
+    assert!(leader.direct(20).await.unwrap_err().contains("an automatic update is running"));
+    assert_eq!(leader.take_requested_nodes(), "");
 }

@@ -11,7 +11,7 @@ use cluster::pki::{self, CertificateAndKey};
 use http::Request;
 use sys::unix_now;
 
-use crate::keys::administrator_kubeconfig::create_administrator;
+use crate::keys::administrator_kubeconfig::{DEFAULT_CONTEXT, create_administrator, render_kubeconfig};
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
@@ -37,6 +37,16 @@ impl AdministratorAccess {
         };
         let tls = pki::tls_client_config(&credentials.trusted_cas, &administrator, &[b"h2"])?;
         Ok(ApiClient::new(self.client.for_administrator(tls)))
+    }
+
+    /// Creates a kubeconfig for a command on this node. It names the node's own port, which stays open while other nodes reboot.
+    pub async fn create_local_kubeconfig(&self, api_port: u16) -> Result<String> {
+        let (trusted_cas, administrator) = self.sign_or_request_certificate().await?;
+        Ok(render_kubeconfig(
+            &[(DEFAULT_CONTEXT, &format!("https://127.0.0.1:{api_port}"))],
+            &trusted_cas,
+            &administrator,
+        ))
     }
 
     /// Returns `None` if this node has no replica, or if the CA was replaced since this node last voted.

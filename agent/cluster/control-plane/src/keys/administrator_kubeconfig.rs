@@ -16,7 +16,7 @@ use crate::state::node_files::NodeFiles;
 /// Held while the kubeconfig on this node is written, so that a renewal does not undo another change.
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
-const DEFAULT_CONTEXT: &str = "bramble";
+pub(crate) const DEFAULT_CONTEXT: &str = "bramble";
 /// The context with the address of the node that printed the kubeconfig.
 const NODE_CONTEXT: &str = "bramble-node";
 
@@ -62,7 +62,7 @@ pub(crate) fn create_administrator(authority: &CertificateAuthority) -> Result<C
 }
 
 /// Renders a kubeconfig with a client certificate. Each context has a name and a server.
-fn render_kubeconfig(contexts: &[(&str, &str)], ca: &str, client: &CertificateAndKey) -> String {
+pub(crate) fn render_kubeconfig(contexts: &[(&str, &str)], ca: &str, client: &CertificateAndKey) -> String {
     let [ca, certificate, key] = [ca, &client.certificate, &client.key].map(|text| BASE64.encode(text));
     let render_cluster = |(name, server): &(&str, &str)| {
         format!("- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n")

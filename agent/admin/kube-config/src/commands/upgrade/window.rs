@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use agent_socket::ProgressReporter;
 use anyhow::{Context, Result, ensure};
 use api_client::ApiClient;
 use jiff::Timestamp;
@@ -10,20 +11,20 @@ use update_bundle::TrustedKeys;
 use upgrade::window::{UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, find_node_updates};
 
 use super::UpgradeArgs;
+use crate::agent_request::connect_as_administrator;
 use crate::host::agent_settings::AgentSettings;
-use crate::kubectl::NODE_KUBECONFIG;
 use crate::output::json::print_json;
 
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M %Z";
 
-pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, json: bool) -> Result<()> {
+pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, socket: &Path, json: bool) -> Result<()> {
     let parse = |text| WeeklyWindow::parse(text, TimeZone::system().iana_name());
     let window = when.filter(|text| *text != "off").map(parse).transpose()?;
     ensure!(
         window.is_some() || args.index.is_none(),
         "--index needs the time of a window, such as 'sun 03:00'"
     );
-    let client = api_client::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
+    let client = connect_as_administrator(socket).await?;
     let mut record = UpdateWindowRecord::read(&client).await?;
     if let Some(window) = window {
         let stored_index = record.settings.as_ref().and_then(|settings| settings.index.clone());
@@ -58,7 +59,7 @@ async fn check_releases(args: &UpgradeArgs, index: Result<String>, client: &ApiC
     );
     let keys =
         TrustedKeys::load_directory(&args.keys).context("this node needs the public key of the updates")?;
-    find_node_updates(&nodes, index?, &keys, &|line| println!("{line}")).await?;
+    find_node_updates(&nodes, index?, &keys, &ProgressReporter::new(|line| println!("{line}"))).await?;
     if !other_nodes.is_empty() {
         println!("These nodes have no Bramble card, and are not updated: {}", other_nodes.join(", "));
     }

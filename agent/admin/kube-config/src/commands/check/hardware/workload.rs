@@ -3,12 +3,10 @@
 //! Everything is in one namespace, which is named after the node. If the command was killed, the pods end after a
 //! deadline, and the next run deletes the namespace.
 
-use std::io::Write;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{ImageCommand, ImageQuery, KubeconfigRequest, LoadImagesRequest, call_agent};
+use agent_socket::{ImageCommand, ImageQuery, LoadImagesRequest, call_agent};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_client::{ApiClient, ApiError};
 use http::{Method, Request, header};
@@ -18,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::pod_image::{IMAGE_NAME, create_image_archive};
 use super::pod_program::{SERVER_PORT, SERVICE_PORT, TestPodRole};
-use crate::agent_request::request_agent_info;
+use crate::agent_request::{connect_as_administrator, request_agent_info};
 use crate::commands::check::CheckResult;
 use crate::host::agent_settings::AgentSettings;
 
@@ -96,7 +94,7 @@ impl<'a> WorkloadTest<'a> {
         let api = if kubeconfig.exists() {
             api_client::client_from_kubeconfig(&kubeconfig)?
         } else {
-            client_with_temporary_kubeconfig(socket).await.context("only a voter can create pods")?
+            connect_as_administrator(socket).await.context("cannot create pods")?
         };
         Ok(Self { api, socket, namespace: namespace_of_node(&info.node), node: info.node })
     }
@@ -221,15 +219,6 @@ impl<'a> WorkloadTest<'a> {
         self.api.request_bytes(request.body(serde_json::to_vec(body)?)?).await?;
         Ok(())
     }
-}
-
-/// Asks the agent for a kubeconfig, which stays in memory.
-async fn client_with_temporary_kubeconfig(socket: &Path) -> Result<ApiClient> {
-    let text = call_agent(socket, &KubeconfigRequest { print: true }, |_| {}).await?;
-    let mut file =
-        std::fs::File::from(rustix::fs::memfd_create("kubeconfig", rustix::fs::MemfdFlags::CLOEXEC)?);
-    file.write_all(text.as_bytes())?;
-    Ok(api_client::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
 }
 
 /// Uses a hash, because the name of a node can have dots and be as long as that of a namespace.

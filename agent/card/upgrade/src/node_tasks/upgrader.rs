@@ -1,53 +1,64 @@
-//! Upgrades this node for `kube-config upgrade --cluster`, which requests it with an annotation of the Node
+//! Upgrades this node when the director of an upgrade requests it with an annotation of the Node
 //! object. The result goes into another annotation.
 //!
-//! [`upgrade::decide_upgrade_action`] decides what to do. The upgrade itself runs the command `kube-config
+//! [`decide_upgrade_action`] decides what to do. The upgrade itself runs the command `kube-config
 //! upgrade`.
 
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
 use api_client::watch::ListWatch;
-use api_client::{ApiClient, ResourceApi};
-use bramble_control_plane::leader::transfer::LeadershipTransfer;
+use api_client::{ApiClient, ApiError, ResourceApi};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::Patch;
 use serde_json::json;
+use sys::format_error_chain;
 use tokio::process::Command;
-use upgrade::{
-    ROLLBACK_REASON, RollbackReport, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
-    UpgradeProgress, UpgradeRequest, UpgradeStatus, parse_annotation,
+
+use crate::annotations::{
+    FALL_BACK_REASON, ROLLBACK_REASON, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
+    UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, parse_annotation,
 };
+use crate::host::{RebootError, reboot_machine};
+use crate::node_card::{read_boot_status, runs_from_card};
+use crate::rollback_report::RollbackReport;
 
 /// Pause between two checks of an upgrade that has not finished.
 const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How many characters of a failed upgrade's error output are reported, from its end.
 const MAX_ERROR_CHARACTERS: usize = 400;
 
+#[derive(Debug, thiserror::Error)]
+enum InstallCommandError {
+    #[error("cannot run kube-config upgrade")]
+    Start(#[from] std::io::Error),
+    /// The end of the command's error output.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Reboot(#[from] RebootError),
+}
+
 /// Upgrades the node on which it runs when the Node object requests it.
-pub struct NodeUpgrader {
+pub struct NodeUpgrader<F> {
     nodes: ResourceApi<Node>,
     node_name: String,
-    leadership_transfer: Option<LeadershipTransfer>,
+    /// The installation keeps the card busy for minutes. On the leader, it would delay every request.
+    give_up_leadership: F,
     /// The id of the request that this agent has completed.
     completed_request_id: Option<String>,
     /// A result that could not be reported yet, for example because the network is down.
     unreported_status: Option<(UpgradeRequest, UpgradeStatus)>,
 }
 
-impl NodeUpgrader {
-    pub fn new(
-        client: ApiClient,
-        node_name: String,
-        leadership_transfer: Option<LeadershipTransfer>,
-    ) -> Self {
+impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
+    pub fn new(client: ApiClient, node_name: String, give_up_leadership: F) -> Self {
         Self {
             nodes: ResourceApi::all(client),
             node_name,
-            leadership_transfer,
+            give_up_leadership,
             completed_request_id: None,
             unreported_status: None,
         }
@@ -66,7 +77,7 @@ impl NodeUpgrader {
             }
             let Some(node) = &node else { continue };
             needs_check = self.handle_request(node).await.unwrap_or_else(|error| {
-                tracing::debug!(error = format_args!("{error:#}"), "cannot handle requested upgrade yet");
+                tracing::debug!(error = format_error_chain(&error), "cannot handle requested upgrade yet");
                 true
             });
         }
@@ -74,7 +85,7 @@ impl NodeUpgrader {
 
     /// Executes the next step of a requested upgrade. Returns whether this function has to be called again
     /// after a while.
-    async fn handle_request(&mut self, node: &Node) -> Result<bool> {
+    async fn handle_request(&mut self, node: &Node) -> Result<bool, ApiError> {
         if let Some((request, status)) = &self.unreported_status {
             self.report_status(request, status.clone()).await?;
             self.unreported_status = None;
@@ -93,11 +104,11 @@ impl NodeUpgrader {
             Some(UpgradeProgress::Done) => request.uncordon = false,
             _ => {}
         }
-        let boot_state = match upgrade::read_boot_status().map_err(anyhow::Error::from) {
+        let boot_state = match read_boot_status() {
             Ok(boot_status) => boot_status,
             Err(error) => {
                 let card_error =
-                    upgrade::runs_from_card().then(|| UpgradeProgress::Failed(format!("{error:#}")));
+                    runs_from_card().then(|| UpgradeProgress::Failed(format_error_chain(&error)));
                 let outcome = card_error.unwrap_or(UpgradeProgress::Done);
                 self.report_status(&request, new_status(&request, String::new(), String::new(), outcome))
                     .await?;
@@ -108,7 +119,11 @@ impl NodeUpgrader {
         let status_with = |progress| {
             new_status(&request, boot_state.boot_id.clone(), boot_state.running_slot.to_string(), progress)
         };
-        match upgrade::decide_upgrade_action(&request, status.as_ref(), &boot_state) {
+        let rollback_status = |reason| UpgradeStatus {
+            rolled_back: Some(true),
+            ..status_with(UpgradeProgress::Failed(reason))
+        };
+        match decide_upgrade_action(&request, status.as_ref(), &boot_state) {
             UpgradeAction::Nothing => {
                 self.completed_request_id = Some(request.id);
                 Ok(false)
@@ -119,17 +134,22 @@ impl NodeUpgrader {
             }
             UpgradeAction::ReportRollback => {
                 let report = sys::run_blocking(|| RollbackReport::read(Path::new("/"))).await;
-                let progress = UpgradeProgress::Failed(format!("{ROLLBACK_REASON}: {report}"));
-                self.report_status(&request, status_with(progress)).await.map(|()| false)
+                self.report_status(&request, rollback_status(format!("{ROLLBACK_REASON}: {report}")))
+                    .await
+                    .map(|()| false)
             }
+            UpgradeAction::ReportFallBack => self
+                .report_status(&request, rollback_status(FALL_BACK_REASON.to_owned()))
+                .await
+                .map(|()| false),
             UpgradeAction::Install => {
                 self.report_status(&request, status_with(UpgradeProgress::Running)).await?;
                 self.completed_request_id = Some(request.id.clone());
                 tracing::info!(node = %self.node_name, "installing upgrade");
-                self.give_up_leadership().await;
+                (self.give_up_leadership)().await;
                 if let Err(error) = install_upgrade(&request).await {
-                    tracing::error!(error = format_args!("{error:#}"), "cannot install upgrade");
-                    let failed_status = status_with(UpgradeProgress::Failed(format!("{error:#}")));
+                    tracing::error!(error = format_error_chain(&error), "cannot install upgrade");
+                    let failed_status = status_with(UpgradeProgress::Failed(format_error_chain(&error)));
                     self.unreported_status = Some((request, failed_status));
                 }
                 Ok(self.unreported_status.is_some())
@@ -137,20 +157,11 @@ impl NodeUpgrader {
         }
     }
 
-    /// The installation keeps the card busy for minutes. On the leader, it would delay every request.
-    async fn give_up_leadership(&self) {
-        if let Some(transfer) = &self.leadership_transfer
-            && let Err(error) = transfer.run().await
-        {
-            tracing::warn!(%error, "cannot transfer leadership before the upgrade");
-        }
-    }
-
     /// Reports the progress. Once the upgrade has ended, this also uncordons the node if the request says so.
-    async fn report_status(&self, request: &UpgradeRequest, status: UpgradeStatus) -> Result<()> {
+    async fn report_status(&self, request: &UpgradeRequest, status: UpgradeStatus) -> Result<(), ApiError> {
         let should_uncordon = request.uncordon && status.progress != UpgradeProgress::Running;
-        let mut patch = if should_uncordon { upgrade::cordon_patch(false) } else { json!({}) };
-        patch["metadata"]["annotations"][UPGRADE_STATUS_ANNOTATION] = serde_json::to_string(&status)?.into();
+        let mut patch = if should_uncordon { cordon_patch(false) } else { json!({}) };
+        patch["metadata"]["annotations"][UPGRADE_STATUS_ANNOTATION] = json!(status).to_string().into();
         self.nodes.patch(&self.node_name, &Patch::Merge(patch)).await?;
         Ok(())
     }
@@ -162,12 +173,12 @@ fn new_status(
     slot: String,
     progress: UpgradeProgress,
 ) -> UpgradeStatus {
-    UpgradeStatus { id: request.id.clone(), boot, slot, progress }
+    UpgradeStatus { id: request.id.clone(), boot, slot, progress, rolled_back: Some(false) }
 }
 
 /// Runs `kube-config upgrade` and then reboots.
-async fn install_upgrade(request: &UpgradeRequest) -> Result<()> {
-    let program = std::env::current_exe().context("cannot find the agent's program")?;
+async fn install_upgrade(request: &UpgradeRequest) -> Result<(), InstallCommandError> {
+    let program = std::env::current_exe()?;
     let mut command = Command::new(program);
     command.args(["kube-config", "upgrade", "--no-reboot", "--die-with-parent"]);
     if request.allow_older {
@@ -177,19 +188,12 @@ async fn install_upgrade(request: &UpgradeRequest) -> Result<()> {
     command.args(["--", &request.from]);
     // The command must also end when this node's services stop.
     command.kill_on_drop(true);
-    let output = command.output().await.context("cannot run kube-config upgrade")?;
+    let output = command.output().await?;
     if !output.status.success() {
         let error_output = String::from_utf8_lossy(&output.stderr);
-        let last_characters: String = error_output
-            .trim()
-            .chars()
-            .rev()
-            .take(MAX_ERROR_CHARACTERS)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .rev()
-            .collect();
-        bail!("{}", last_characters.trim_start_matches("error: "));
+        let text = error_output.trim();
+        let start = text.char_indices().nth_back(MAX_ERROR_CHARACTERS - 1).map_or(0, |(offset, _)| offset);
+        return Err(InstallCommandError::Failed(text[start..].trim_start_matches("error: ").to_owned()));
     }
-    Ok(sys::run_blocking(upgrade::reboot_machine).await?)
+    Ok(sys::run_blocking(reboot_machine).await?)
 }

@@ -4,17 +4,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use serde_json::json;
-use sys::Backoff;
+use sys::{Backoff, format_error_chain};
 use update_bundle::{UPDATE_AVAILABLE_ANNOTATION, UPDATE_CHECK_FAILED};
-use upgrade::{NodeCard, UPDATE_KEYS_DIRECTORY};
 
-use crate::config::AgentConfig;
+use crate::install::UpgradeError;
+use crate::node_card::{NodeCard, UPDATE_KEYS_DIRECTORY};
+use crate::releases::select_update_index;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The first check after a boot can fail because the network or the clock is not ready.
@@ -22,18 +22,24 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4 * 60 * 60);
 
 /// Returns the index that the system below `root` checks once a day, if any.
-pub fn index_to_check(config: &AgentConfig, root: &Path) -> Option<String> {
-    if !config.update_check {
+fn index_to_check(is_enabled: bool, setting: Option<String>, root: &Path) -> Option<String> {
+    if !is_enabled {
         return None;
     }
-    upgrade::select_update_index(config.update_index.clone(), root).unwrap_or_else(|error| {
-        tracing::warn!(error = format_args!("{:#}", anyhow::Error::from(error)), "cannot check for updates");
+    select_update_index(setting, root).unwrap_or_else(|error| {
+        tracing::warn!(error = format_error_chain(&error), "cannot check for updates");
         None
     })
 }
 
 /// Checks the index at the start and once a day. Without an index, it only removes an earlier result.
-pub async fn run_update_checks(client: ApiClient, node_name: String, index: Option<String>) {
+pub async fn run_update_checks(
+    client: ApiClient,
+    node_name: String,
+    is_enabled: bool,
+    index_setting: Option<String>,
+) {
+    let index = index_to_check(is_enabled, index_setting, Path::new("/"));
     let nodes = ResourceApi::all(client);
     let Some(index) = index else { return publish_result(&nodes, &node_name, None).await };
     let mut retry = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
@@ -44,7 +50,7 @@ pub async fn run_update_checks(client: ApiClient, node_name: String, index: Opti
                 (version, CHECK_INTERVAL)
             }
             Err(error) => {
-                tracing::warn!(error = format_args!("{error:#}"), "cannot check for updates");
+                tracing::warn!(error = format_error_chain(&error), "cannot check for updates");
                 (Some(UPDATE_CHECK_FAILED.to_owned()), retry.next_delay())
             }
         };
@@ -53,8 +59,8 @@ pub async fn run_update_checks(client: ApiClient, node_name: String, index: Opti
     }
 }
 
-async fn find_newer_version(index: &str) -> Result<Option<String>> {
-    let card = sys::run_blocking(NodeCard::find).await.context("update_index is set")?;
+async fn find_newer_version(index: &str) -> Result<Option<String>, UpgradeError> {
+    let card = sys::run_blocking(NodeCard::find).await?;
     let update = card.find_update(index, Path::new(UPDATE_KEYS_DIRECTORY)).await?;
     Ok(update.map(|update| update.manifest.version))
 }
@@ -89,14 +95,16 @@ mod tests {
     #[test]
     fn index_of_the_publisher_is_checked_unless_it_is_replaced_or_the_check_is_off() {
         let root = tempfile::tempdir().unwrap();
-        let index = |text: &str| index_to_check(&toml::from_str(text).unwrap(), root.path());
-        assert_eq!(index(""), None);
+        let index = |is_enabled, setting: Option<&str>| {
+            index_to_check(is_enabled, setting.map(str::to_owned), root.path())
+        };
+        assert_eq!(index(true, None), None);
         let file = root.path().join(update_bundle::PUBLISHER_INDEX_FILE);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, "https://a.example/i.json\n").unwrap();
-        assert_eq!(index("").as_deref(), Some("https://a.example/i.json"));
-        assert_eq!(index("update_index = '/own.json'").as_deref(), Some("/own.json"));
-        assert_eq!(index("update_check = false"), None);
-        assert_eq!(index("update_check = false\nupdate_index = '/own.json'"), None);
+        assert_eq!(index(true, None).as_deref(), Some("https://a.example/i.json"));
+        assert_eq!(index(true, Some("/own.json")).as_deref(), Some("/own.json"));
+        assert_eq!(index(false, None), None);
+        assert_eq!(index(false, Some("/own.json")), None);
     }
 }
