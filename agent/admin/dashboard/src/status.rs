@@ -1,6 +1,7 @@
 //! Builds the content of the status page from the cached rows and the Raft status.
 
 mod claims;
+mod deleted_volumes;
 mod devices;
 mod node_cards;
 pub(crate) mod private_text;
@@ -24,6 +25,7 @@ use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_po
 use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
+use deleted_volumes::{DeletedVolumeRow, collect_deleted_volumes};
 use devices::{DeviceSummary, collect_devices};
 use private_text::TextRedactor;
 pub(crate) use sites::has_site_with_host;
@@ -53,6 +55,8 @@ pub(crate) struct DashboardStatus {
     pub(crate) workloads: LimitedRows<WorkloadSummary>,
     pub(crate) pods: LimitedRows<PodRow>,
     pub(crate) claims: LimitedRows<ClaimSummary>,
+    #[serde(rename = "deletedVolumes")]
+    pub(crate) deleted_volumes: LimitedRows<DeletedVolumeRow>,
     pub(crate) devices: LimitedRows<DeviceSummary>,
     pub(crate) services: LimitedRows<ServiceRow>,
     pub(crate) raft: RaftStatus,
@@ -220,6 +224,7 @@ impl DashboardStatus {
             ),
             pods,
             claims: LimitedRows::truncated(collect_claims(cache, machines, filter), MAX_ROWS),
+            deleted_volumes: LimitedRows::truncated(collect_deleted_volumes(machines, filter), MAX_ROWS),
             devices: LimitedRows::truncated(collect_devices(cache, filter), MAX_ROWS),
             services: LimitedRows::cloned(cache.services.rows().filter(|row| row.matches(filter)), MAX_ROWS),
             raft,

@@ -89,15 +89,14 @@ async fn trace_request(request: Request, next: Next) -> Response {
     serve.instrument(span).await
 }
 
-/// Deletes the files of a persistent volume that Bramble provisioned on this node.
+/// Puts aside or erases the files of a persistent volume that Bramble provisioned on this node.
 async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path<String>) -> Response {
     let is_provisioned =
         name.starts_with("pvc-") && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     if !is_provisioned {
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
-    let volumes = node.local_volumes.directories.clone();
-    match sys::run_blocking(move || volumes.delete_volume(&name)).await {
+    match node.local_volumes.reclaim_volume(&node.client, &name).await {
         Ok(()) => StatusCode::OK.into_response(),
         // The controller repeats the deletion of a volume that is still in use.
         Err(error @ LocalVolumeError::InUse(_)) => {

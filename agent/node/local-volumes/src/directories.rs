@@ -166,8 +166,13 @@ impl VolumeDirectories {
         Ok(())
     }
 
-    /// Deletes the directory of a volume that Bramble provisioned. Only this node's own records select the path.
-    pub fn delete_volume(&self, name: &str) -> Result<(), LocalVolumeError> {
+    /// Returns where a provisioned volume is or would be. Only this node's own records select the path.
+    pub(crate) fn find_directory(&self, name: &str) -> Result<PathBuf, LocalVolumeError> {
+        Ok(self.custom_path(name)?.unwrap_or_else(|| self.provisioned_path(name)))
+    }
+
+    /// Erases the directory of a volume that Bramble provisioned.
+    pub(crate) fn delete_volume(&self, name: &str) -> Result<(), LocalVolumeError> {
         let Some(path) = self.custom_path(name)? else {
             return self.delete_directory(&self.provisioned_path(name));
         };
@@ -179,8 +184,14 @@ impl VolumeDirectories {
         }
     }
 
-    /// Deletes a volume's files. The API can have lost a pod whose containers still run, after a forced deletion.
     pub(crate) fn delete_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
+        self.detach_directory(path)?;
+        sys::remove_tree(path).map_err(file_error(path))
+    }
+
+    /// Fails unless a directory may leave its path. The API can have lost a pod whose containers still run, after a forced
+    /// deletion.
+    pub(crate) fn detach_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
         if path.is_symlink() {
             return Err(LocalVolumeError::SymbolicLink(path.to_owned()));
         }
@@ -188,7 +199,7 @@ impl VolumeDirectories {
             return Err(LocalVolumeError::InUse(path.to_owned()));
         }
         // Containers may have mounted remote file systems in the volume, whose files must not be deleted.
-        sys::unmount_below(path).and_then(|()| sys::remove_tree(path)).map_err(file_error(path))
+        sys::unmount_below(path).map_err(file_error(path))
     }
 
     pub fn is_used_by_other_pod(&self, path: &Path, pod_dir: &Path) -> bool {

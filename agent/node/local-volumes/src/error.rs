@@ -11,7 +11,8 @@ use state_file::protected_file::ProtectedFileError;
 #[derive(Debug, thiserror::Error)]
 pub enum LocalVolumeError {
     #[error(
-        "{MISSING_DIRECTORY_PREFIX} {0} is missing: mount its disk, restore a backup with `kube-config volume restore`, or \
+        "{MISSING_DIRECTORY_PREFIX} {0} is missing: mount its disk, undo a deletion with `kube-config volume undelete`, \
+         restore a backup with `kube-config volume restore`, or \
          continue from a copy with `kube-config volume recover`. To start with an empty volume, type `mkdir -p -m 777 {0}` on the node"
     )]
     DirectoryMissing(PathBuf),
@@ -55,13 +56,15 @@ pub enum LocalVolumeError {
     #[error("the volume's class enforces sizes, but the file system of {0} has no project quotas")]
     NoProjectQuotas(PathBuf),
     #[error(
-        "the copy in {0} is on another disk than the volume: give the new claim the class of the former claim"
+        "the data in {0} is on another disk than the volume: give the new claim the class of the former claim"
     )]
-    CopyOnOtherDisk(PathBuf),
+    DataOnOtherDisk(PathBuf),
     #[error("the directory {0} for volumes does not exist: mount its disk, or create the directory")]
     ParentMissing(PathBuf),
     #[error("the volume does not have this node or task in the API")]
     NotAssigned,
+    #[error("this node has no data {0} of a deleted volume: see `kube-config volume ls`")]
+    NotDeleted(String),
     #[error("cannot read from the API")]
     Api(#[source] api_client::ApiError),
     #[error("cannot connect to {node}, which may be off or need an upgrade")]

@@ -1,7 +1,9 @@
 //! The locks of a volume and the state of its move, which last at most until the agent ends.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use volume_copy::{PrebuiltDirectory, WatchedCopy};
@@ -20,6 +22,18 @@ pub(crate) struct VolumeGuards {
     /// Held while a scratch directory is deleted. That changes the ctime of each file of a volume that has just arrived.
     pub deletion: Arc<Mutex<()>>,
     current_move: Mutex<Option<MoveState>>,
+}
+
+/// What the threads share about all deleted volumes of the node.
+#[derive(Default)]
+pub(crate) struct DeletedVolumeGuards {
+    /// Reads whether the cluster keeps deleted volumes.
+    pub is_enabled: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Held while data is selected for erasure, and while the file with the retentions changes.
+    pub lock: Mutex<()>,
+    /// Deleted data does not change, so it is measured once.
+    pub sizes: Mutex<HashMap<PathBuf, sys::DiskUsage>>,
+    pub changed: tokio::sync::Notify,
 }
 
 /// What the step `Copy` leaves for the step `Stop`. Without it, that step only takes longer.
@@ -67,5 +81,11 @@ impl VolumeGuards {
 impl std::fmt::Debug for VolumeGuards {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("VolumeGuards").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for DeletedVolumeGuards {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("DeletedVolumeGuards").finish_non_exhaustive()
     }
 }

@@ -6,10 +6,14 @@ use std::path::{Path, PathBuf};
 
 use sys::{format_error_chain, ignore_missing};
 use volume_copy::{CopyStore, now_seconds};
-use volume_rules::{DataDetails, DataHistory, DataOrigin, LocalVolume, StoredVolume, StoredVolumeKind};
+use volume_rules::{
+    DataDetails, DataHistory, DataOrigin, DeletionDetails, LocalVolume, StoredVolume, StoredVolumeKind,
+};
 
 use crate::directories::{RECORDS_DIR, VolumeDirectories, parse_volume_name, replace_file};
+use crate::error::{LocalVolumeError, file_error};
 use crate::records::{RecordFile, list_recorded_volumes};
+use crate::retention_file::{RetentionFile, is_being_erased, parse_deletion_time};
 use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy};
 use crate::usage::measure_directory;
 
@@ -74,8 +78,13 @@ impl VolumeDirectories {
         replace_file(&path, volume.claim.as_bytes())
     }
 
-    pub(crate) fn forget_claim(&self, volume: &str) -> io::Result<()> {
-        ignore_missing(fs::remove_file(self.claim_record(volume))).map(drop)
+    /// Removes the name of a volume's claim, unless this node still has data of the volume.
+    pub(crate) fn forget_unused_claim(&self, volume: &str) -> Result<(), LocalVolumeError> {
+        let path = self.claim_record(volume);
+        if !path.exists() || self.list_stored_volumes().iter().any(|stored| stored.volume == volume) {
+            return Ok(());
+        }
+        ignore_missing(fs::remove_file(&path)).map(drop).map_err(file_error(&path))
     }
 
     fn read_origin(&self, volume: &str) -> DataOrigin {
@@ -86,16 +95,15 @@ impl VolumeDirectories {
     pub fn list_stored_volumes(&self) -> Vec<StoredVolume> {
         let mut stored_volumes = Vec::new();
         for parent in self.list_parent_directories() {
-            let replaced = list_volume_entries(&parent.join(REPLACED_DIR));
             // A restored directory has a user's files, which must not be read as a copy.
             let copies =
                 list_volume_entries(&parent.join(COPIES_DIR)).filter(|(_, path)| path.extension().is_none());
             stored_volumes
                 .extend(list_volume_entries(&parent).map(|(name, path)| self.describe_directory(name, path)));
-            stored_volumes.extend(replaced.map(|(name, path)| self.describe_replaced(name, path)));
             stored_volumes
                 .extend(copies.map(|(volume, path)| StoredVolume { volume, ..describe_copy(path) }));
         }
+        stored_volumes.extend(self.list_replaced_data());
         stored_volumes
     }
 
@@ -129,14 +137,35 @@ impl VolumeDirectories {
         StoredVolume { problem, ..describe(volume, path, kind, details) }
     }
 
+    fn list_replaced_data(&self) -> Vec<StoredVolume> {
+        let (file, parents) = (RetentionFile::read(self), self.list_parent_directories());
+        let entries = parents.iter().flat_map(|parent| list_volume_entries(&parent.join(REPLACED_DIR)));
+        entries
+            .filter(|(_, path)| !is_being_erased(path))
+            .map(|(name, path)| self.describe_replaced(name, path, &file))
+            .collect()
+    }
+
+    pub(crate) fn list_deleted_data(&self) -> Vec<StoredVolume> {
+        self.list_replaced_data().into_iter().filter(|stored| stored.deletion().is_some()).collect()
+    }
+
     /// The history is left out, because the volume has continued without this data.
-    fn describe_replaced(&self, volume: String, path: PathBuf) -> StoredVolume {
+    fn describe_replaced(&self, volume: String, path: PathBuf, file: &RetentionFile) -> StoredVolume {
         let mut details = DataDetails { origin: self.read_origin(&volume), ..DataDetails::default() };
+        let mut copy_history = None;
         if path.extension().is_some_and(|extension| extension == "copy") {
             let copy = describe_copy(path.clone());
             details.unchanged_seconds = copy.exportable_age_seconds();
-            details.origin = copy.details.unwrap_or_default().origin;
+            let DataDetails { origin, history, .. } = copy.details.unwrap_or_default();
+            (details.origin, copy_history) = (origin, Some(history));
         }
+        let id = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        details.deletion = parse_deletion_time(id).map(|time| {
+            let (retention, spec) =
+                (file.retentions.get(id).copied().unwrap_or_default(), file.specs.get(&volume).cloned());
+            Box::new(DeletionDetails { age_seconds: seconds_since(time), retention, copy_history, spec })
+        });
         describe(volume, path, StoredVolumeKind::Replaced, details)
     }
 }

@@ -4,8 +4,9 @@
 //! sends and receives copies, and does this node's part of the moves and recoveries that the leader directs.
 //!
 //! The crate `volume-rules` decides which data may be used, replaced or deleted. Each step can be repeated after a power
-//! cut. Data is deleted only when its claim was deleted, or when another node has been found to have the same files.
+//! cut. Data is erased only after its claim was deleted, or when another node has been found to have the same files.
 
+mod deleted;
 mod directories;
 mod error;
 mod guards;
@@ -13,6 +14,7 @@ mod inventory;
 mod pause;
 mod quota;
 mod records;
+mod retention_file;
 mod scratch;
 mod service;
 mod storage;

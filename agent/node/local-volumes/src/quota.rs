@@ -108,7 +108,7 @@ fn enable_limits(directory: &File) -> io::Result<()> {
 pub(crate) fn read_quota(directory: &File) -> Option<ProjectQuota> {
     let mut quota = ProjectQuota::default();
     control_quota(directory, libc::Q_GETQUOTA, assigned_project(directory)?, &mut quota).ok()?;
-    Some(quota)
+    (quota.block_limit > 0).then_some(quota)
 }
 
 /// Whether the file system of a directory has project quotas. The directory need not exist yet.
@@ -166,6 +166,16 @@ pub(crate) fn assign_file(tree: &Path, file: &File) -> io::Result<()> {
 pub(crate) fn update_limit(path: &Path, bytes: u64) -> Result<(), LocalVolumeError> {
     let has_limit = File::open(path).is_ok_and(|directory| assigned_project(&directory).is_some());
     if has_limit { limit_directory(path, bytes) } else { Ok(()) }
+}
+
+/// The files stay in their project, so that a later limit needs no walk over the tree.
+pub(crate) fn remove_limit(path: &Path) -> io::Result<()> {
+    let directory = File::open(path)?;
+    if read_quota(&directory).is_none() {
+        return Ok(());
+    }
+    let mut quota = ProjectQuota { valid_fields: libc::QIF_LIMITS, ..ProjectQuota::default() };
+    control_quota(&directory, libc::Q_SETQUOTA, project_of_directory(&directory)?, &mut quota)
 }
 
 /// Enforces the limit that a directory had before a reboot, if it had one.

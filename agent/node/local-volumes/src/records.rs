@@ -43,6 +43,8 @@ struct RecordDetails {
     history: DataHistory,
     reserved_snapshot: u64,
     is_installing: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    former_directory: Option<String>,
     directory: Option<FileIdentity>,
     /// If the directory of the records differs, the data directory was moved to another disk, together with its volumes.
     records_directory: Option<FileIdentity>,
@@ -121,20 +123,26 @@ impl RecordFile {
         let has_moved = details.records_directory != FileIdentity::read(&self.records_directory);
         let directory =
             if has_moved { RecordedDirectory::Any } else { RecordedDirectory::Only(details.directory) };
-        let RecordDetails { history, reserved_snapshot, is_installing, .. } = details;
-        Ok(Some((DirectoryRecord { history, reserved_snapshot, is_installing }, directory)))
+        let RecordDetails { history, reserved_snapshot, is_installing, former_directory, .. } = details;
+        Ok(Some((DirectoryRecord { history, reserved_snapshot, is_installing, former_directory }, directory)))
     }
 
     /// Makes the record describe the present directory at `path`. Writes only if that changes the file.
     pub(crate) fn write(&self, record: &DirectoryRecord, path: &Path) -> Result<(), LocalVolumeError> {
         fs::create_dir_all(&self.records_directory)
             .map_err(crate::error::file_error(&self.records_directory))?;
-        let DirectoryRecord { history, reserved_snapshot, is_installing } = record.clone();
+        let DirectoryRecord { history, reserved_snapshot, is_installing, former_directory } = record.clone();
         let (epoch, directory_id) = (history.epoch(), history.generation_id());
         let (directory, records_directory) =
             (FileIdentity::read(path), FileIdentity::read(&self.records_directory));
-        let details =
-            RecordDetails { history, reserved_snapshot, is_installing, directory, records_directory };
+        let details = RecordDetails {
+            history,
+            reserved_snapshot,
+            is_installing,
+            former_directory,
+            directory,
+            records_directory,
+        };
         let content =
             serde_json::json!(StoredRecord { epoch, directory_id, details: Some(details) }).to_string();
         if self.file.read(&validate).ok().flatten().is_some_and(|old| old == content.as_bytes()) {

@@ -3,13 +3,14 @@
 mod backups;
 mod connections;
 mod copy_faults;
+mod deleted_volumes;
 mod reports;
 mod restored_cluster;
 mod running_tasks;
 mod transfer_steps;
 mod verification;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use api_client::watch::{ListWatch, ObjectEvent};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use axum::Router;
-use axum::routing::{get, post};
+use axum::routing::{delete, get, post};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use machine_monitor::ObjectFaultRegistry;
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
-use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
+use volume_rules::{LocalVolume, is_reclaimed};
 
 pub use self::backups::BackedUpVolume;
 use self::connections::CopyPurpose;
@@ -62,6 +63,8 @@ pub struct VolumeCopyService {
     faults: ObjectFaultRegistry,
     /// Changes when a verification has found damage in a copy on this node.
     found_damage: watch::Sender<()>,
+    /// The claims of the cluster that have begun with an empty volume, by the name of that volume.
+    new_claims: watch::Sender<HashMap<String, PersistentVolumeClaim>>,
 }
 
 /// Ends the work that is not part of the future of [`VolumeCopyService::run`].
@@ -104,6 +107,7 @@ impl VolumeCopyService {
             running_tasks: Mutex::default(),
             faults,
             found_damage: watch::Sender::default(),
+            new_claims: watch::Sender::default(),
         })
     }
 
@@ -114,6 +118,8 @@ impl VolumeCopyService {
             .route("/volumes/{name}/copy", get(reports::serve_copy))
             .route("/volumes/{name}/transfer", post(transfer_steps::serve_transfer_step))
             .route("/volumes/{name}/verify", post(verification::serve_verification))
+            .route("/volumes/deleted/{id}", delete(deleted_volumes::serve_erasure))
+            .route("/volumes/deleted/{id}/hold", post(deleted_volumes::serve_hold))
             .with_state(self.clone())
     }
 
@@ -135,6 +141,8 @@ impl VolumeCopyService {
         tokio::join!(
             write_events,
             self.serve_peers(connections),
+            self.report_earlier_data(recorder.clone()),
+            self.expire_deleted_volumes(),
             self.follow_volumes(recorder),
             self.verify_copies_regularly()
         );
@@ -154,13 +162,23 @@ impl VolumeCopyService {
         let mut tasks: HashMap<String, (LocalVolume, AbortOnDropHandle<()>)> = HashMap::new();
         // The tasks from before a new list, until the list has their volumes.
         let mut unlisted_tasks = HashMap::new();
+        let mut unlisted_claims = HashSet::new();
         loop {
             match watch.next().await {
-                Ok(ObjectEvent::Init) => unlisted_tasks.extend(tasks.drain()),
-                Ok(ObjectEvent::InitDone) => unlisted_tasks.clear(),
+                Ok(ObjectEvent::Init) => {
+                    unlisted_tasks.extend(tasks.drain());
+                    unlisted_claims = self.new_claims.borrow().keys().cloned().collect();
+                }
+                Ok(ObjectEvent::InitDone) => {
+                    unlisted_tasks.clear();
+                    self.new_claims
+                        .send_modify(|claims| claims.retain(|name, _| !unlisted_claims.contains(name)));
+                }
                 Ok(ObjectEvent::InitApply(object) | ObjectEvent::Apply(object)) => {
                     let Some(volume) = LocalVolume::parse(&object) else { continue };
                     let name = volume.name.clone();
+                    unlisted_claims.remove(&name);
+                    self.track_new_claim(&object, &volume);
                     self.end_abandoned_step(&volume);
                     self.volumes.guards(&name).forget_ended_move(&volume);
                     match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
@@ -183,7 +201,7 @@ impl VolumeCopyService {
                 Ok(ObjectEvent::Delete(object)) => {
                     let Some(volume) = LocalVolume::parse(&object) else { continue };
                     tasks.remove(&volume.name);
-                    self.handle_deleted_volume(volume.name, is_reclaimed(&object));
+                    self.handle_deleted_volume(volume.name, object);
                 }
                 Err(_) => {}
             }
@@ -291,28 +309,26 @@ impl VolumeCopyService {
         self.send_volume(volume, node, purpose).await.map(drop)
     }
 
-    fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
+    fn handle_deleted_volume(self: &Arc<Self>, name: String, object: PersistentVolume) {
         self.copy_problems.lock().remove(&name);
         self.confirmed_copies.lock().remove(&name);
         for slot in [TaskSlot::Transfer(name.clone()), TaskSlot::Verification(name.clone())] {
             self.running_tasks.lock().remove(&slot);
         }
-        let volumes = self.volumes.clone();
-        let delete_copy = move || {
+        self.new_claims.send_if_modified(|claims| claims.remove(&name).is_some());
+        let (volumes, reclaimed) =
+            (self.volumes.clone(), self.volumes.describe_reclaimed(&name, Some(&object)));
+        let reclaim_copy = move || {
             let guards = volumes.guards(&name);
             let _lock = guards.transfer.lock();
-            for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
-                let (volume, path) = (LocalVolume::from_name(&name), parent.join(&name));
-                if let Err(error) = volumes.files(&volume, &path).delete_own_copy() {
-                    tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
-                }
-            }
-            if is_reclaimed && let Err(error) = volumes.directories.forget_claim(&name) {
-                tracing::warn!(volume = name, %error, "cannot delete record of claim");
+            if is_reclaimed(&object)
+                && let Err(error) = volumes.reclaim_copy(&reclaimed)
+            {
+                tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
             }
             volumes.forget_volume(&name);
         };
-        sys::spawn_boxed(sys::run_blocking(delete_copy));
+        sys::spawn_boxed(sys::run_blocking(reclaim_copy));
     }
 
     async fn read_volume(&self, name: &str) -> Result<(PersistentVolume, LocalVolume), LocalVolumeError> {
@@ -352,11 +368,4 @@ fn claim_of(volume: &PersistentVolume) -> PersistentVolumeClaim {
         ..ObjectMeta::default()
     };
     PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }
-}
-
-/// Whether a volume was deleted with its data, and not only its object.
-fn is_reclaimed(volume: &PersistentVolume) -> bool {
-    volume.status.as_ref().and_then(|status| status.reason.as_deref()) == Some(CLAIM_DELETED_REASON)
-        && volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref())
-            == Some("Delete")
 }

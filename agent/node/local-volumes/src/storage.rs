@@ -8,10 +8,10 @@
 //! PARENT/.copies/VOLUME.prepared    says that these two are complete, and lists the missing files
 //! PARENT/.copies/VOLUME.sent        on the old node of a move, the version of each file that the new node has got
 //! PARENT/.copies/VOLUME.*.scratch-* the files of a move that is under way, or a copy that is being deleted
-//! PARENT/.replaced/VOLUME.TIME*     data that was put aside
+//! PARENT/.replaced/VOLUME.TIME*     data that was put aside; with `.deleted` after the time, the data of a deleted volume
 //! ```
 
-mod former_copies;
+mod former_data;
 
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -29,6 +29,7 @@ use crate::error::{LocalVolumeError, file_error};
 use crate::guards::VolumeGuards;
 use crate::quota;
 use crate::records::RecordFile;
+use crate::retention_file::{DELETED_COPY_SUFFIX, DELETED_SUFFIX};
 use crate::scratch::ScratchDirectory;
 
 pub(crate) const COPIES_DIR: &str = ".copies";
@@ -270,6 +271,37 @@ impl VolumeStorage for VolumeFiles<'_> {
 
     fn take_copy_of(&self, former_volume: &str) -> Result<(), LocalVolumeError> {
         self.move_copy_here(former_volume)
+    }
+
+    fn has_former_directory(&self, id: &str) -> Result<bool, LocalVolumeError> {
+        Ok(self.find_former_directory(id)?.is_some())
+    }
+
+    fn install_former_directory(&self, id: &str) -> Result<(), LocalVolumeError> {
+        if let Some(path) = self.find_former_directory(id)? {
+            // The next mount sets the limit of the new claim, if that claim has one.
+            quota::remove_limit(&path).map_err(file_error(&path))?;
+            rename_durably(&path, self.directory)?;
+        }
+        if self.has_directory()? { self.directories.record_directory(self.directory) } else { Ok(()) }
+    }
+
+    fn retain_directory(&self) -> Result<(), LocalVolumeError> {
+        if self.has_directory()? {
+            self.directories.detach_directory(self.directory)?;
+            self.put_aside(self.directory, DELETED_SUFFIX)?;
+            tracing::info!(volume = self.volume.name, claim = self.volume.claim, "kept deleted volume");
+        }
+        Ok(())
+    }
+
+    fn retain_copy(&self) -> Result<(), LocalVolumeError> {
+        let store = self.copy_store();
+        match store.read_info() {
+            Ok(None) => Ok(()),
+            Ok(Some(info)) if info.origin.volume != self.volume.name => Ok(()),
+            _ => self.put_aside(store.path(), DELETED_COPY_SUFFIX).map(drop),
+        }
     }
 
     fn delete_directory(&self) -> Result<(), LocalVolumeError> {

@@ -12,7 +12,7 @@ use volume_rules::{LocalVolume, VolumeKeeper, VolumePriorUse, VolumeRefusal};
 
 use crate::directories::{VolumeDirectories, parse_volume_name};
 use crate::error::LocalVolumeError;
-use crate::guards::VolumeGuards;
+use crate::guards::{DeletedVolumeGuards, VolumeGuards};
 use crate::quota;
 use crate::storage::VolumeFiles;
 use crate::usage::{DirectoryUsage, measure_directory};
@@ -36,6 +36,7 @@ pub struct LocalVolumes {
     /// The ID and the incarnation of the cluster.
     cluster: String,
     guards: Arc<Mutex<HashMap<String, Arc<VolumeGuards>>>>,
+    pub(crate) deleted: Arc<DeletedVolumeGuards>,
     usage: DiskUsageCache<PathBuf, Option<DirectoryUsage>>,
 }
 
@@ -49,7 +50,14 @@ impl LocalVolumes {
         let (cluster, mut directories) =
             (format!("{cluster_id}/{incarnation}"), VolumeDirectories::new(state_dir));
         directories.membership = format!("{cluster_id}/{member_id}");
-        Self { directories, node_name, cluster, guards: Arc::default(), usage: DiskUsageCache::default() }
+        Self {
+            directories,
+            node_name,
+            cluster,
+            guards: Arc::default(),
+            deleted: Arc::default(),
+            usage: DiskUsageCache::default(),
+        }
     }
 
     pub(crate) fn node_name(&self) -> &str {
@@ -150,6 +158,10 @@ impl LocalVolumes {
         if !is_provisioned {
             return None;
         }
+        self.refresh_usage(path)
+    }
+
+    pub(crate) fn refresh_usage(&self, path: &Path) -> Option<DirectoryUsage> {
         let guards = parse_volume_name(path).map(|name| self.guards(name));
         self.usage.get_and_refresh(path.to_owned(), move |path| {
             // Until its copy is deleted, each file of a moved volume has two links, and would need memory to count once.

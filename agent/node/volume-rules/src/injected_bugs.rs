@@ -18,6 +18,12 @@ pub(crate) enum InjectedBug {
     VolumesMoveAlone,
     /// A move continues although the new directory lacks damaged files.
     MoveIgnoresDamage,
+    /// The deletion of a claim erases its directory at once.
+    DeletionErasesDirectory,
+    /// A deleted directory takes the place of the new claim's files.
+    UndeletionOverwritesDirectory,
+    /// A node erases deleted data for which the user has just asked.
+    HoldIsIgnored,
 }
 
 thread_local! {

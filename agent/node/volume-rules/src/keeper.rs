@@ -46,11 +46,13 @@ pub struct DirectoryRecord {
     pub reserved_snapshot: u64,
     /// True while the record describes the prepared directory, which has yet to become the volume's.
     pub is_installing: bool,
+    /// The ID of a deleted volume's directory, if that directory is being installed instead of the prepared one.
+    pub former_directory: Option<String>,
 }
 
 impl DirectoryRecord {
     pub fn new(history: DataHistory) -> Self {
-        Self { history, reserved_snapshot: LEGACY_SNAPSHOT, is_installing: false }
+        Self { history, reserved_snapshot: LEGACY_SNAPSHOT, is_installing: false, former_directory: None }
     }
 }
 
@@ -77,6 +79,14 @@ pub trait VolumeStorage {
     /// Makes the copy of another volume this volume's copy, and puts the present copy aside. Does nothing if there is no
     /// such copy.
     fn take_copy_of(&self, former_volume: &str) -> Result<(), Self::Error>;
+    /// Whether `id` names the directory of a deleted volume. Fails if that directory cannot become this volume's.
+    fn has_former_directory(&self, id: &str) -> Result<bool, Self::Error>;
+    /// Does nothing if there is no such directory.
+    fn install_former_directory(&self, id: &str) -> Result<(), Self::Error>;
+    /// Puts the directory aside until its [`crate::Retention`] ends.
+    fn retain_directory(&self) -> Result<(), Self::Error>;
+    /// Puts the volume's own copy aside until its [`crate::Retention`] ends.
+    fn retain_copy(&self) -> Result<(), Self::Error>;
     /// After a power cut, no part of the directory may be left at its path.
     fn delete_directory(&self) -> Result<(), Self::Error>;
     fn new_generation_id(&self) -> u64;
@@ -86,9 +96,11 @@ pub trait VolumeStorage {
 #[derive(Debug, Default)]
 pub struct SnapshotCounter(Option<u64>);
 
-enum ChosenData {
+/// The data on the new node with which a transfer continues.
+enum TransferSource {
     Directory(Option<DirectoryRecord>),
     Copy(DataHistory),
+    FormerDirectory(String),
 }
 
 /// The caller ensures that a volume has only one keeper at a time.
@@ -105,7 +117,10 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
     fn load_record(&self) -> Result<Option<DirectoryRecord>, S::Error> {
         let Some((mut record, mut is_same)) = self.storage.read_record()? else { return Ok(None) };
         if record.is_installing {
-            self.storage.install_prepared_directory()?;
+            match record.former_directory.take() {
+                Some(id) => self.storage.install_former_directory(&id)?,
+                None => self.storage.install_prepared_directory()?,
+            }
             (record.is_installing, is_same) = (false, true);
             self.storage.write_record(&record)?;
         }
@@ -233,7 +248,7 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
         self.storage.write_record(&record)
     }
 
-    fn find_chosen_data(&self, volume: &LocalVolume) -> Result<ChosenData, S::Error> {
+    fn find_transfer_source(&self, volume: &LocalVolume) -> Result<TransferSource, S::Error> {
         // The volume can have been used for a long time after the backup that has brought this transfer back.
         let cluster = volume.transfer.as_ref().map_or("", |transfer| &transfer.cluster);
         if !cluster.is_empty() && cluster != self.cluster {
@@ -244,24 +259,29 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
         let wanted = volume.transferred().and_then(|part| part.history.as_ref());
         let is_wanted = |history: &DataHistory| wanted.is_some_and(|wanted| wanted.is_part_of(history));
         let chosen = match wanted {
-            None => copy.map(ChosenData::Copy),
-            Some(wanted) if wanted.is_empty() => has_directory.then_some(ChosenData::Directory(record)),
+            None => copy.map(TransferSource::Copy),
+            Some(wanted) if wanted.is_empty() => has_directory.then_some(TransferSource::Directory(record)),
             Some(_) if record.as_ref().is_some_and(|record| is_wanted(&record.history)) => {
-                Some(ChosenData::Directory(record))
+                Some(TransferSource::Directory(record))
             }
             Some(_) => match (copy.filter(is_wanted), volume.former_volume()) {
+                (None, Some(id)) if self.storage.has_former_directory(id)? => {
+                    Some(TransferSource::FormerDirectory(id.to_owned()))
+                }
                 (None, Some(former_volume)) => {
                     self.storage.take_copy_of(former_volume)?;
-                    self.storage.read_copy_history()?.filter(is_wanted).map(ChosenData::Copy)
+                    self.storage.read_copy_history()?.filter(is_wanted).map(TransferSource::Copy)
                 }
-                (copy, _) => copy.map(ChosenData::Copy),
+                (copy, _) => copy.map(TransferSource::Copy),
             },
         };
         // The pods of a new claim are deleted only after the former copy has been checked.
         let may_be_used = volume.former_volume().is_some()
             && volume.transfer.as_ref().is_some_and(|transfer| !transfer.step.is_committed());
         match chosen {
-            Some(ChosenData::Copy(_)) if !may_be_used && self.storage.is_used_by_pod() => {
+            Some(TransferSource::Copy(_) | TransferSource::FormerDirectory(_))
+                if !may_be_used && self.storage.is_used_by_pod() =>
+            {
                 Err(VolumeRefusal::InUse.into())
             }
             chosen => Ok(chosen.ok_or(VolumeRefusal::DataMissing)?),
@@ -271,9 +291,9 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
     /// Builds the directory of a transfer before the volume changes its node. Returns the history of the copy from which
     /// it is built, and a text that names the damaged files.
     pub fn prepare(&self, volume: &LocalVolume) -> Result<(Option<DataHistory>, Option<String>), S::Error> {
-        Ok(match self.find_chosen_data(volume)? {
-            ChosenData::Directory(_) => (None, None),
-            ChosenData::Copy(history) => (Some(history), self.storage.prepare_directory()?),
+        Ok(match self.find_transfer_source(volume)? {
+            TransferSource::Directory(_) | TransferSource::FormerDirectory(_) => (None, None),
+            TransferSource::Copy(history) => (Some(history), self.storage.prepare_directory()?),
         })
     }
 
@@ -289,9 +309,9 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
         if self.load_record()?.is_some_and(|record| record.history.epoch() >= epoch) {
             return Ok(());
         }
-        match self.find_chosen_data(volume)? {
-            ChosenData::Directory(record) => self.continue_directory(record, epoch),
-            ChosenData::Copy(history) => {
+        match self.find_transfer_source(volume)? {
+            TransferSource::Directory(record) => self.continue_directory(record, epoch),
+            TransferSource::Copy(history) => {
                 let id = self.storage.new_generation_id();
                 let history = match self.storage.prepare_directory()? {
                     None => history.with_generation(id, epoch, self.cluster),
@@ -303,7 +323,44 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
                 self.storage.write_record(&record)?;
                 self.load_record().map(drop)
             }
+            TransferSource::FormerDirectory(id) => {
+                #[cfg(test)]
+                if InjectedBug::UndeletionOverwritesDirectory.is_active() {
+                    self.storage.delete_directory()?;
+                }
+                self.storage.put_directory_aside()?;
+                // No other data descends from a new history, so the present copies are put aside and not overwritten.
+                let history = DataHistory::default().with_generation(
+                    self.storage.new_generation_id(),
+                    epoch,
+                    self.cluster,
+                );
+                let record = DirectoryRecord::new(history.in_use());
+                self.storage.write_record(&DirectoryRecord {
+                    is_installing: true,
+                    former_directory: Some(id),
+                    ..record
+                })?;
+                Ok(self.load_record()?.map(drop).ok_or(VolumeRefusal::DataMissing)?)
+            }
         }
+    }
+
+    /// Keeps the directory after the volume's claim was deleted.
+    pub fn retain_directory(&self) -> Result<(), S::Error> {
+        // An interrupted activation has the only data in the prepared directory.
+        self.load_record()?;
+        #[cfg(test)]
+        if InjectedBug::DeletionErasesDirectory.is_active() {
+            return self.storage.delete_directory();
+        }
+        self.storage.retain_directory()
+    }
+
+    /// Keeps the copy after the volume was deleted. The volume's own node may be lost.
+    pub fn retain_copy(&self) -> Result<(), S::Error> {
+        self.discard_preparation()?;
+        self.storage.retain_copy()
     }
 
     /// Returns the history of a directory that no pod has used since the last copy of a move. `None` means that the

@@ -6,6 +6,7 @@
 //!
 //! The module `simulation` runs this code with random faults.
 
+mod deleted;
 mod history;
 #[cfg(test)]
 mod injected_bugs;
@@ -20,16 +21,17 @@ mod stored;
 mod transfer;
 mod volume;
 
+pub use deleted::{DeletedVolumeSpec, DeletionDetails, RETENTION_TICK, Retention};
 pub use history::DataHistory;
 pub use keeper::{DirectoryRecord, SnapshotCounter, VolumeKeeper, VolumeRefusal, VolumeStorage};
 pub use leader::{LeaderAction, StepRequest, TransferCluster, VolumeChange, continue_transfer};
 pub use new_volumes::{RecordsStart, VolumePriorUse, has_started_container};
-pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery};
+pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery, new_undeletion};
 pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
 pub use settings::{
     CLASS_PARAMETERS, COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION,
-    RECOVER_AFTER_ANNOTATION, VolumeSettings, VolumeSettingsError, choose_copy_node,
-    list_setting_annotations,
+    KEEP_DELETED_ANNOTATION, RECOVER_AFTER_ANNOTATION, VolumeSettings, VolumeSettingsError, choose_copy_node,
+    is_ephemeral_claim, list_setting_annotations,
 };
 pub use stored::{
     CONFIRMATION_RECORD_INTERVAL, DataDetails, DataOrigin, NodeData, StoredVolume, StoredVolumeKind,
@@ -42,5 +44,5 @@ pub use transfer::{
 pub use volume::{
     BACKUP_ANNOTATION, BACKUP_TIME_ANNOTATION, CLAIM_DELETED_REASON, HOSTNAME_LABEL,
     INITIAL_REVISION_ANNOTATION, LocalVolume, MAX_BACKUP_AGE, TRANSFER_ANNOTATION, initial_revision,
-    is_ephemeral_claim, read_backup_time,
+    is_reclaimed, read_backup_time,
 };

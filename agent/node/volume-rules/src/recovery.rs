@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use resources::values::time::format_human_duration;
 
+use crate::history::DataHistory;
 #[cfg(test)]
 use crate::injected_bugs::InjectedBug;
 use crate::stored::{CONFIRMATION_RECORD_INTERVAL, NodeData, StoredVolume, StoredVolumeKind};
@@ -178,6 +179,26 @@ pub fn new_recovery(
     transfer
 }
 
+/// Returns the request to continue a volume with the directory or the copy of a deleted volume.
+pub fn new_undeletion(
+    id: String,
+    survey: &VolumeSurvey,
+    volume: &LocalVolume,
+    data: &NodeData,
+) -> VolumeTransfer {
+    let history = match data.stored.deletion().and_then(|deletion| deletion.copy_history.clone()) {
+        Some(history) => history,
+        // No data has this history, so a node that does not find the directory cannot continue with other data.
+        None if data.stored.is_original_directory() => DataHistory::of_legacy_directory(0, u64::MAX),
+        None => data.history(),
+    };
+    let mut transfer = new_recovery(id, TransferKind::Recovery, survey, &[(volume, data)]);
+    let part = &mut transfer.volumes[0];
+    part.epoch = part.epoch.max(history.epoch());
+    (part.history, part.former_volume) = (Some(history), Some(data.stored.id()));
+    transfer
+}
+
 /// A volume whose node has been silent for longer than its claim allows.
 #[derive(Clone, Debug)]
 pub struct DueVolume {
@@ -255,7 +276,6 @@ impl AutomaticRecovery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::DataHistory;
     use crate::stored::DataDetails;
 
     fn data(node: &str, kind: StoredVolumeKind, details: Option<DataDetails>) -> NodeData {

@@ -13,6 +13,9 @@ pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
 pub const COPY_NODE_ANNOTATION: &str = "bramble.io/copy-node";
 pub const RECOVER_AFTER_ANNOTATION: &str = "bramble.io/recover-after";
 pub const ENFORCE_SIZE_ANNOTATION: &str = "bramble.io/enforce-size";
+/// With the value `false`, the data is erased with its claim. The leader copies it from a class to its volumes. It is no
+/// parameter, because the parameters of an existing class cannot be changed.
+pub const KEEP_DELETED_ANNOTATION: &str = "bramble.io/keep-deleted";
 
 const COPY_INTERVAL_PARAMETER: &str = "copyInterval";
 const COPY_NODE_PARAMETER: &str = "copyNode";
@@ -22,7 +25,8 @@ pub const CLASS_PARAMETERS: [&str; 3] =
 const CLAIM_ANNOTATIONS: [&str; 3] =
     [COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, RECOVER_AFTER_ANNOTATION];
 /// Annotations of a claim that begin like this are meant as settings.
-const SETTING_PREFIXES: [&str; 3] = ["bramble.io/copy", "bramble.io/recover", "bramble.io/enforce"];
+const SETTING_PREFIXES: [&str; 4] =
+    ["bramble.io/copy", KEEP_DELETED_ANNOTATION, "bramble.io/recover", "bramble.io/enforce"];
 const MIN_DURATION: Duration = Duration::from_secs(5);
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -31,8 +35,8 @@ const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 pub enum VolumeSettingsError {
     #[error("{name} is {value:?}, but must be a duration between 5s and a year, such as 10m or 24h, or off")]
     InvalidDuration { name: &'static str, value: String },
-    #[error("{ENFORCE_SIZE_PARAMETER} is {0:?}, but must be true or false")]
-    InvalidBoolean(String),
+    #[error("{name} is {value:?}, but must be true or false")]
+    InvalidBoolean { name: &'static str, value: String },
     #[error("the annotation {0} is not known: a claim can have {known}", known = CLAIM_ANNOTATIONS.join(", "))]
     UnknownAnnotation(String),
 }
@@ -44,6 +48,7 @@ pub struct VolumeSettings {
     pub copy_node: Option<String>,
     pub recover_after: Option<Duration>,
     pub enforces_size: bool,
+    pub is_erased_with_claim: bool,
     /// A setting that has no effect, because there are no copies.
     pub unused_setting: Option<&'static str>,
 }
@@ -62,6 +67,17 @@ pub(crate) fn parse_duration(
     let duration = parse_go_duration(value).and_then(|duration| Duration::try_from(duration).ok());
     let duration = duration.filter(|duration| (MIN_DURATION..=MAX_DURATION).contains(duration));
     duration.map(Some).ok_or_else(|| VolumeSettingsError::InvalidDuration { name, value: value.to_owned() })
+}
+
+fn parse_boolean(setting: Option<(&'static str, &str)>) -> Result<Option<bool>, VolumeSettingsError> {
+    let Some((name, value)) = setting else { return Ok(None) };
+    value.parse().map(Some).map_err(|_| VolumeSettingsError::InvalidBoolean { name, value: value.to_owned() })
+}
+
+/// The claim of a generic ephemeral volume is deleted with its pod.
+pub fn is_ephemeral_claim(claim: &PersistentVolumeClaim) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.controller == Some(true) && owner.kind == "Pod")
 }
 
 /// Returns the annotations of a claim that are meant as settings of a local volume.
@@ -90,17 +106,15 @@ impl VolumeSettings {
             copy_node.filter(|_| interval.is_none()),
         ];
         let unused_setting = settings_for_copies.into_iter().flatten().find(|_| copy_interval.is_none());
+        let class_annotations = class.and_then(|class| class.metadata.annotations.as_ref());
+        let keeps_deleted = parse_boolean(find_value(class_annotations, KEEP_DELETED_ANNOTATION))?;
         Ok(Self {
             copy_interval,
             unused_setting: unused_setting.map(|(name, _)| name),
             copy_node: copy_node.map(|(_, node)| node.to_owned()),
             recover_after: Self::parse_recover_after(claim)?,
-            enforces_size: match parameter(ENFORCE_SIZE_PARAMETER) {
-                None => false,
-                Some((_, value)) => {
-                    value.parse().map_err(|_| VolumeSettingsError::InvalidBoolean(value.to_owned()))?
-                }
-            },
+            enforces_size: parse_boolean(parameter(ENFORCE_SIZE_PARAMETER))?.unwrap_or(false),
+            is_erased_with_claim: keeps_deleted == Some(false) || is_ephemeral_claim(claim),
         })
     }
 

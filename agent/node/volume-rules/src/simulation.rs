@@ -3,15 +3,19 @@
 //! One pod writes to two volumes. The invariants compare what the pod has written, and do not rely on histories:
 //!
 //! 1. A move loses no write. A recovery loses only those after the newest intact copy.
-//! 2. Bramble never deletes the last place that has a write.
+//! 2. Bramble never deletes the last place that has a write, also when the user deletes the claim.
 //! 3. No pod starts on empty or superseded data without the user's choice.
 //! 4. When the faults end, the pod runs again, if necessary after the commands that the messages name.
+//! 5. A deleted directory comes back with exactly its writes. It is erased only after seven days or for lack of space, and
+//!    not after the user has asked for it.
 
+mod deletions;
 mod disk;
 mod leader;
 mod nodes;
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::{any, proptest};
@@ -64,6 +68,7 @@ struct EventCounts {
     finished_moves: usize,
     recoveries: usize,
     former_copies: usize,
+    undeletions: usize,
     starts: usize,
 }
 
@@ -91,6 +96,8 @@ struct Simulation {
     /// The writes that a card has destroyed in a directory that was in use afterwards.
     silently_damaged: [Writes; 2],
     write_counts: [u32; 2],
+    /// The writes of the deleted directory that a transfer brings back, by the ID of the transfer.
+    requested_writes: BTreeMap<String, Writes>,
     counts: EventCounts,
 }
 
@@ -128,6 +135,7 @@ impl Simulation {
             lines: Default::default(),
             silently_damaged: [0; 2],
             write_counts: [0; 2],
+            requested_writes: BTreeMap::new(),
             counts: EventCounts::default(),
             rng,
         }
@@ -211,7 +219,7 @@ impl Simulation {
 
     fn cause_random_fault(&mut self) {
         let (node, volume) = (self.choose(3), self.choose(2));
-        match self.choose(if self.loses_data { 43 } else { 28 }) {
+        match self.choose(if self.loses_data { 50 } else { 28 }) {
             0 => self.nodes[node].cut_power(),
             1 | 2 => {
                 let count = self.rng.random_range(1..8);
@@ -232,6 +240,9 @@ impl Simulation {
             38 => self.restore_backup(),
             39 if self.happens(0.3) => self.lose_claims(),
             39..=41 => self.recover_former_copy(volume),
+            42 if self.happens(0.4) => self.delete_claims(),
+            42..=46 => self.undelete_volume(volume),
+            47 | 48 => self.erase_deleted_data(node),
             _ if self.happens(0.5) => self.replace_card(node),
             _ => {}
         }
@@ -356,6 +367,11 @@ fn new_claims_get_the_copies_of_lost_claims() {
 }
 
 #[test]
+fn new_claims_get_the_directories_of_deleted_claims() {
+    assert!((0..48).any(|seed| simulate_faults(seed).undeletions > 0));
+}
+
+#[test]
 fn a_seed_always_gives_the_same_simulation() {
     assert_eq!(simulate_faults(7), simulate_faults(7));
 }
@@ -366,10 +382,13 @@ fn injected_bugs_are_detected() {
         (InjectedBug::UndoLowersEpoch, "invariant 1"),
         (InjectedBug::MoveIgnoresDamage, "invariant 1"),
         (InjectedBug::CopyIsAlwaysReplaced, "invariant 2"),
+        (InjectedBug::DeletionErasesDirectory, "invariant 2"),
+        (InjectedBug::UndeletionOverwritesDirectory, "invariant 2"),
         (InjectedBug::NoCheckAfterRestore, "invariant 3"),
         (InjectedBug::RevisionOfAnotherCluster, "invariant 3"),
         (InjectedBug::RecoveryIgnoresPods, "invariant 4"),
         (InjectedBug::VolumesMoveAlone, "invariant 4"),
+        (InjectedBug::HoldIsIgnored, "invariant 5"),
     ] {
         let is_detected = |seed: &u64| {
             let failure = bug.inject(|| std::panic::catch_unwind(|| simulate_faults(*seed))).err();

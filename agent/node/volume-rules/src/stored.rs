@@ -4,9 +4,11 @@ use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::PersistentVolume;
 use resources::values::time::format_human_duration;
 use serde::{Deserialize, Serialize};
 
+use crate::deleted::DeletionDetails;
 use crate::history::DataHistory;
 
 /// How often a node records on its card that an unchanged copy is still current.
@@ -45,6 +47,9 @@ pub struct DataDetails {
     /// [`CONFIRMATION_RECORD_INTERVAL`].
     pub has_exact_age: bool,
     pub origin: DataOrigin,
+    /// Deleted data has the kind [`StoredVolumeKind::Replaced`], because earlier versions cannot parse another kind.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deletion: Option<Box<DeletionDetails>>,
 }
 
 /// What data says about itself. A field is empty if it is not known.
@@ -62,6 +67,43 @@ pub struct DataOrigin {
 impl StoredVolume {
     fn origin_field(&self, select: fn(&DataOrigin) -> &String) -> Option<&str> {
         Some(select(&self.details.as_ref()?.origin).as_str()).filter(|text| !text.is_empty())
+    }
+
+    pub fn deletion(&self) -> Option<&DeletionDetails> {
+        self.details.as_ref()?.deletion.as_deref()
+    }
+
+    /// Whether this is a volume's own directory, which may have been deleted.
+    pub fn is_original_directory(&self) -> bool {
+        matches!(self.kind, StoredVolumeKind::Directory { .. })
+            || self.deletion().is_some_and(|deletion| deletion.copy_history.is_none())
+    }
+
+    /// Whether none of `volumes` has this data. Users also write a PersistentVolume for the directory of a deleted one.
+    pub fn is_orphaned(&self, volumes: &[PersistentVolume]) -> bool {
+        volumes.iter().all(|volume| {
+            let spec = volume.spec.as_ref();
+            let local_path = spec.and_then(|spec| Some(&spec.local.as_ref()?.path));
+            let host_path = spec.and_then(|spec| Some(&spec.host_path.as_ref()?.path));
+            let mut names = [local_path, host_path, volume.metadata.name.as_ref()]
+                .into_iter()
+                .flatten()
+                .flat_map(|text| text.split(['/', '_']));
+            !names.any(|name| name == self.volume || name == self.original_volume())
+        })
+    }
+
+    /// Identifies this data among all data on its node.
+    pub fn id(&self) -> String {
+        match self.kind {
+            StoredVolumeKind::Copy { .. } | StoredVolumeKind::IncompleteCopy => self.volume.clone(),
+            StoredVolumeKind::Directory { .. } | StoredVolumeKind::Gone => {
+                format!("{}.directory", self.volume)
+            }
+            StoredVolumeKind::Replaced => {
+                self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+            }
+        }
     }
 
     pub fn claim(&self) -> Option<&str> {
@@ -92,6 +134,8 @@ impl StoredVolume {
     pub fn describe(&self) -> String {
         let kind = match self.kind {
             StoredVolumeKind::Directory { .. } | StoredVolumeKind::Gone => "directory",
+            StoredVolumeKind::Replaced if self.is_original_directory() => "deleted directory",
+            StoredVolumeKind::Replaced if self.deletion().is_some() => "deleted copy",
             StoredVolumeKind::Replaced if self.exportable_age_seconds().is_none() => "replaced data",
             StoredVolumeKind::Replaced => "replaced copy",
             StoredVolumeKind::Copy { .. } => "copy",
@@ -115,7 +159,7 @@ pub enum StoredVolumeKind {
     Directory {
         epoch: Option<u64>,
     },
-    /// A directory or a copy that was put aside when the volume continued with other data.
+    /// A directory or a copy that was put aside when the volume continued with other data, or was deleted.
     Replaced,
     Copy {
         epoch: u64,

@@ -114,7 +114,7 @@ pub struct TransferredVolume {
     /// The age of the copy of a recovery as text, for the event.
     #[serde(default, rename = "copyAge", skip_serializing_if = "Option::is_none")]
     pub copy_age: Option<String>,
-    /// The volume whose copy has that data, if the user gives the copy of a claim that is gone to a new claim.
+    /// The [`crate::StoredVolume::id`] of that data, if the user gives the data of a claim that is gone to a new claim.
     #[serde(default, rename = "formerVolume", skip_serializing_if = "Option::is_none")]
     pub former_volume: Option<String>,
     /// The activation that a recovery has replaced. It continues if that recovery is given up.

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
 use resources::rules::storage::{
     EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION, is_local_provisioner, storage_bytes,
 };
 
 use crate::settings::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION, find_value, parse_duration,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION, KEEP_DELETED_ANNOTATION,
+    find_value, parse_duration,
 };
 use crate::transfer::{TransferKind, TransferStep, TransferredVolume, VolumePlacement, VolumeTransfer};
 
@@ -44,10 +45,11 @@ pub fn read_backup_time(volume: &PersistentVolume) -> Option<Timestamp> {
     find_value(volume.metadata.annotations.as_ref(), BACKUP_TIME_ANNOTATION)?.1.parse().ok()
 }
 
-/// The claim of a generic ephemeral volume is deleted with its pod.
-pub fn is_ephemeral_claim(claim: &PersistentVolumeClaim) -> bool {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|owner| owner.controller == Some(true) && owner.kind == "Pod")
+/// Whether a volume is deleted with its data, and not only its object.
+pub fn is_reclaimed(volume: &PersistentVolume) -> bool {
+    volume.status.as_ref().and_then(|status| status.reason.as_deref()) == Some(CLAIM_DELETED_REASON)
+        && volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref())
+            == Some("Delete")
 }
 
 /// A volume that Bramble has provisioned.
@@ -61,6 +63,8 @@ pub struct LocalVolume {
     pub copy_interval: Option<Duration>,
     pub copy_node: Option<String>,
     pub size_limit: Option<u64>,
+    /// True if the data is not kept after the deletion of the claim.
+    pub is_erased_with_claim: bool,
     pub transfer: Option<VolumeTransfer>,
     pub transfer_error: Option<String>,
     pub transfer_warning: Option<String>,
@@ -97,6 +101,7 @@ impl LocalVolume {
             copy_node: value(COPY_NODE_ANNOTATION).map(str::to_owned),
             size_limit: value(ENFORCE_SIZE_ANNOTATION)
                 .map(|_| storage_bytes(spec.capacity.as_ref()).unsigned_abs()),
+            is_erased_with_claim: value(KEEP_DELETED_ANNOTATION) == Some("false"),
             transfer: transfer.map(|transfer| complete_legacy_transfer(transfer, &name, &placement)),
             transfer_error: value(TRANSFER_ERROR_ANNOTATION).map(str::to_owned),
             transfer_warning: value(TRANSFER_WARNING_ANNOTATION).map(str::to_owned),
@@ -128,7 +133,7 @@ impl LocalVolume {
             || self.former_volume().is_some()
     }
 
-    /// Returns the volume whose copy this volume is taking over. Pods that use the present directory then have to end,
+    /// Returns the ID of the data that this volume is taking over. Pods that use the present directory then have to end,
     /// also on the new node.
     pub fn former_volume(&self) -> Option<&str> {
         self.transferred()?.former_volume.as_deref()

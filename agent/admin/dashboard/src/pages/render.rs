@@ -189,7 +189,7 @@ impl PageSection {
             Self::Nodes => old.node_cards() == new.node_cards(),
             Self::Pods => old.pods == new.pods && old.workloads == new.workloads,
             Self::Services => old.services == new.services,
-            Self::Claims => old.claims == new.claims,
+            Self::Claims => old.claims == new.claims && old.deleted_volumes == new.deleted_volumes,
             Self::Devices => old.devices == new.devices,
             Self::Events => old.events == new.events,
         }

@@ -27,6 +27,7 @@ pods.items: namespace name ready status phase nodeName podIP creationTimestamp
 pods.items.problem: explanation nextStep detail
 claims.items: namespace name phase volumeName nodeName
 claims.items.copy: nodeName problem
+deletedVolumes.items: namespace name nodeName
 devices.items: name nodeName
 services.items: namespace name type clusterIP externalIPs ports creationTimestamp
 raft: leader voters learners thisNode thisRole diskError

@@ -5,7 +5,7 @@
 //! claim ──▶ a free volume that fits ──────────────────────────────▶ bound: volume and claim refer to each other
 //!       ├─▶ class local-path: once the scheduler has chosen a node ─▶ a new volume there ──▶ the same
 //!       └─▶ any other class: its provisioner finds its name in the claim and creates the volume ──▶ the same
-//! claim deleted ──▶ no pod uses it ──▶ its volume is Released ──▶ its node deletes the directory, then the volume is deleted; or both stay
+//! claim deleted ──▶ no pod uses it ──▶ its volume is Released ──▶ its node puts the directory aside, then the volume is deleted; or both stay
 //! ```
 //!
 //! Each reconcile takes one step, and its writes cause the next reconcile. If the class waits for the first

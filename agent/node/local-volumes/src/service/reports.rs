@@ -71,6 +71,8 @@ impl VolumeCopyService {
         for stored in &mut stored_volumes {
             if matches!(stored.kind, StoredVolumeKind::Directory { .. }) {
                 stored.used_bytes = self.volumes.recent_usage(&stored.path).map(|usage| usage.bytes.used);
+            } else if stored.deletion().is_some() {
+                stored.used_bytes = self.volumes.refresh_usage(&stored.path).map(|usage| usage.bytes.used);
             }
         }
         stored_volumes

@@ -147,6 +147,7 @@ impl VolumeCopyService {
         let _lock = guards.transfer.lock();
         self.volumes.with_keeper(volume, path, |keeper| keeper.activate(volume))?;
         self.confirmed_copies.lock().remove(&volume.name);
+        self.volumes.deleted.changed.notify_one();
         tracing::info!(volume = volume.name, "took over volume");
         Ok(StepReport::default())
     }

@@ -1,5 +1,7 @@
 //! Runs the keeper on real files. The simulation in `volume-rules` covers the orders of faults.
 
+mod deleted;
+
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;

@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 
 use crate::{
-    DataDetails, DataHistory, DataOrigin, DirectoryRecord, StoredVolume, StoredVolumeKind, VolumeRefusal,
-    VolumeStorage,
+    DataDetails, DataHistory, DataOrigin, DeletionDetails, DirectoryRecord, Retention, StoredVolume,
+    StoredVolumeKind, VolumeRefusal, VolumeStorage,
 };
 
 /// A set of files, with one bit for each.
@@ -35,6 +35,23 @@ pub(super) struct SimulatedCopy {
     pub is_former: bool,
 }
 
+#[derive(Clone, Debug)]
+pub(super) struct DeletedData {
+    pub id: String,
+    pub files: Files,
+    /// `None` for a directory.
+    pub copy: Option<SimulatedCopy>,
+    pub retention: Retention,
+    /// The hours that the node has run since the deletion, as the invariant counts them.
+    pub hours: u32,
+    /// The value of `hours` when the user asked for this data.
+    pub requested_at: Option<u32>,
+}
+
+pub(super) fn deleted_name(volume: &str) -> String {
+    format!("{volume}-deleted")
+}
+
 pub(super) fn former_name(volume: &str) -> String {
     format!("{volume}-former")
 }
@@ -59,6 +76,7 @@ pub(super) struct VolumeDisk {
     /// With the text that names its missing files.
     pub prepared: Option<(Files, Option<String>)>,
     pub replaced: Vec<Files>,
+    pub deleted: Vec<DeletedData>,
 }
 
 impl VolumeDisk {
@@ -67,6 +85,15 @@ impl VolumeDisk {
             (None, _) => DirectoryState::Missing,
             (Some(directory), Some((_, id))) if directory.id == *id => DirectoryState::Recorded,
             _ => DirectoryState::Unrecorded,
+        }
+    }
+
+    /// Returns the files that an interrupted activation will make the directory.
+    pub(super) fn find_installing_files(&self) -> Option<&Files> {
+        let (record, _) = self.record.as_ref().filter(|(record, _)| record.is_installing)?;
+        match &record.former_directory {
+            Some(id) => self.deleted.iter().find(|data| data.id == *id).map(|data| &data.files),
+            None => self.prepared.as_ref().map(|(files, _)| files),
         }
     }
 
@@ -79,13 +106,24 @@ impl VolumeDisk {
         self.list_usable_files()
             .chain(self.prepared.iter().map(|(files, _)| files))
             .chain(&self.replaced)
+            .chain(self.deleted.iter().map(|data| &data.files))
             .chain(self.former_copy.iter().map(|copy| &copy.files))
     }
 
     /// The new claim has another volume, for which this node has no data.
     pub(super) fn lose_claim(&mut self) {
         let former_copy = self.copy.take().map(|copy| SimulatedCopy { is_former: true, ..copy });
-        *self = Self { former_copy, replaced: self.list_all_files().cloned().collect(), ..Self::default() };
+        let deleted = std::mem::take(&mut self.deleted);
+        *self = Self {
+            former_copy,
+            deleted,
+            replaced: self.list_all_files().cloned().collect(),
+            ..Self::default()
+        };
+    }
+
+    fn take_deleted(&mut self, id: &str) -> Option<DeletedData> {
+        Some(self.deleted.remove(self.deleted.iter().position(|data| data.id == id)?))
     }
 
     pub(super) fn report(&self, volume: &str, cluster: &str, now: u64) -> Vec<StoredVolume> {
@@ -128,6 +166,17 @@ impl VolumeDisk {
             }
             entries.push(stored);
         }
+        for data in &self.deleted {
+            let copy_history = data.copy.as_ref().map(|copy| copy.history.clone());
+            let mut stored = entry(StoredVolumeKind::Replaced, None, 0);
+            stored.details.get_or_insert_default().deletion =
+                Some(Box::new(DeletionDetails { copy_history, ..Default::default() }));
+            entries.push(StoredVolume {
+                volume: deleted_name(volume),
+                path: data.id.clone().into(),
+                ..stored
+            });
+        }
         entries
     }
 }
@@ -161,6 +210,11 @@ impl SimulatedStorage<'_> {
         self.remaining_writes.update(|count| count.map(|count| count - 1));
         change(&mut self.disk.borrow_mut());
         Ok(())
+    }
+
+    fn new_deleted(&self, files: Files, copy: Option<SimulatedCopy>) -> DeletedData {
+        let id = self.new_generation_id().to_string();
+        DeletedData { id, files, copy, retention: Retention::default(), hours: 0, requested_at: None }
     }
 
     pub(super) fn allocate(&self, change: impl FnOnce(&mut VolumeDisk)) -> Result<(), NodeError> {
@@ -231,12 +285,45 @@ impl VolumeStorage for SimulatedStorage<'_> {
     }
 
     fn take_copy_of(&self, former_volume: &str) -> Result<(), NodeError> {
-        if self.disk.borrow().former_copy.is_none() || !former_volume.ends_with(&former_name("")) {
+        let is_deleted = self.disk.borrow().deleted.iter().any(|data| data.id == former_volume);
+        let is_former = self.disk.borrow().former_copy.is_some() && former_volume.ends_with(&former_name(""));
+        if !is_deleted && !is_former {
             return Ok(());
         }
         self.discard_prepared_directory()?;
         self.put_copy_aside()?;
-        self.write(|disk| disk.copy = disk.former_copy.take())
+        self.write(|disk| {
+            disk.copy =
+                disk.take_deleted(former_volume).map_or_else(|| disk.former_copy.take(), |data| data.copy)
+        })
+    }
+
+    fn has_former_directory(&self, id: &str) -> Result<bool, NodeError> {
+        Ok(self.disk.borrow().deleted.iter().any(|data| data.id == id && data.copy.is_none()))
+    }
+
+    fn install_former_directory(&self, id: &str) -> Result<(), NodeError> {
+        self.write(|disk| {
+            if let Some(data) = disk.take_deleted(id) {
+                (disk.directory, disk.has_had_directory) = (Some(data.files), true);
+            }
+        })
+    }
+
+    fn retain_directory(&self) -> Result<(), NodeError> {
+        self.write(|disk| {
+            disk.deleted.extend(disk.directory.take().map(|files| self.new_deleted(files, None)))
+        })
+    }
+
+    fn retain_copy(&self) -> Result<(), NodeError> {
+        self.write(|disk| {
+            if let Some(copy) = disk.copy.take_if(|copy| !copy.is_former) {
+                disk.deleted.push(
+                    self.new_deleted(copy.files.clone(), Some(SimulatedCopy { is_former: true, ..copy })),
+                );
+            }
+        })
     }
 
     fn delete_directory(&self) -> Result<(), NodeError> {

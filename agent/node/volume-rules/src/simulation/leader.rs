@@ -135,7 +135,7 @@ impl Simulation {
         }
     }
 
-    fn request_transfer(&mut self, index: usize, transfer: VolumeTransfer) {
+    pub(super) fn request_transfer(&mut self, index: usize, transfer: VolumeTransfer) {
         let state = self.api.last().unwrap().clone();
         self.write_change(&state, VolumeChange::set_transfer(&state.volumes[index].0, transfer));
     }
@@ -213,7 +213,7 @@ impl Simulation {
     fn check_choice(&self, index: usize, data: &NodeData) {
         let disk = &self.nodes[node_index(&data.node)].disks[index];
         let chosen = match data.is_directory() {
-            true => disk.directory.as_ref().or(disk.prepared.as_ref().map(|(files, _)| files)),
+            true => disk.directory.as_ref().or(disk.find_installing_files()),
             false => disk.copy.as_ref().map(|copy| &copy.files),
         };
         let copies = self

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::disk::{Files, NodeError, SimulatedCopy, SimulatedStorage, VolumeDisk, Writes};
+use super::disk::{Files, NodeError, SimulatedCopy, SimulatedStorage, VolumeDisk, Writes, former_name};
 use super::{INITIAL_REVISION, NODE_NAMES, Simulation, VOLUME_NAMES, node_index};
 use crate::{
     DataHistory, DirectoryRecord, LocalVolume, NodeData, RecordsStart, SnapshotCounter, StepReport,
@@ -42,7 +42,7 @@ impl SimulatedNode {
 }
 
 impl Simulation {
-    fn with_keeper<T>(
+    pub(super) fn with_keeper<T>(
         &mut self,
         node: usize,
         volume: usize,
@@ -301,9 +301,10 @@ impl Simulation {
         // A directory counts as activated once its record is written, even if the power fails right afterwards.
         let is_new = |(record, _): &&(DirectoryRecord, u64)| record.history.epoch() == volume.placement.epoch;
         let record = disk.record.as_ref().filter(is_new).filter(|_| transfer.cluster == self.cluster_name());
-        let Some((record, _)) = record else { return };
-        let prepared = disk.prepared.as_ref().filter(|_| record.is_installing).map(|(files, _)| files);
-        let Some(directory) = prepared.or(disk.directory.as_ref()).cloned() else { return };
+        let Some(directory) = record.and(disk.find_installing_files().or(disk.directory.as_ref())).cloned()
+        else {
+            return;
+        };
         let old_node = node_index(&volume.transferred().unwrap().from.node);
         if transfer.kind == TransferKind::Move {
             let old_directory = self.nodes[old_node].disks[index].directory.as_ref();
@@ -312,7 +313,9 @@ impl Simulation {
             assert!(lost == 0, "invariant 1: a move has lost the writes {lost:#x}");
         } else {
             self.counts.recoveries += 1;
-            self.counts.former_copies += usize::from(volume.former_volume().is_some());
+            self.counts.former_copies +=
+                usize::from(volume.former_volume() == Some(&former_name(&volume.name)));
+            self.check_undeletion(transfer, &directory);
         }
         self.continue_with(index, &directory);
     }

@@ -3,13 +3,14 @@
 use api_client::ApiEvent;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
 use machine_monitor::ObjectFault;
 use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, VolumeSettings,
-    choose_copy_node, list_setting_annotations,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, KEEP_DELETED_ANNOTATION, LocalVolume,
+    TRANSFER_ANNOTATION, VolumeSettings, choose_copy_node, list_setting_annotations,
 };
 
 use super::automatic_recovery::recover_if_due;
@@ -28,6 +29,7 @@ pub(crate) static VOLUME_COPY_CONTROLLER: Controller = Controller {
     owns: &[],
     watches: &[
         &Watch(volume_of_claim),
+        &Watch(volumes_of_class),
         &Watch(volumes_affected_by_node),
         &Watch(volumes_in_transfer),
         &Watch(volumes_of_same_transfer),
@@ -36,6 +38,13 @@ pub(crate) static VOLUME_COPY_CONTROLLER: Controller = Controller {
 
 fn volume_of_claim(change: &ObjectChange<'_, PersistentVolumeClaim>) -> Vec<ObjectName> {
     bound_volume_name(change.object).map(|volume| ObjectName::new("", volume)).into_iter().collect()
+}
+
+fn volumes_of_class(change: &ObjectChange<'_, StorageClass>) -> Vec<ObjectName> {
+    let has_class = |volume: &&PersistentVolume| {
+        volume.spec.as_ref().is_some_and(|spec| spec.storage_class_name == change.object.metadata.name)
+    };
+    names_of(change.cluster.persistent_volumes.all().filter(has_class))
 }
 
 fn volumes_affected_by_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
@@ -96,7 +105,14 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     if class.is_none() && list_setting_annotations(claim).next().is_none() {
         return outcome;
     }
-    let warning = match VolumeSettings::parse(claim, class) {
+    let settings = VolumeSettings::parse(claim, class);
+    // Invalid settings keep the data, and a volume whose class is gone stays as it is.
+    let is_erased = settings.as_ref().is_ok_and(|settings| settings.is_erased_with_claim);
+    if class.is_some() && is_erased != cached.volume.is_erased_with_claim {
+        let annotations = json!({KEEP_DELETED_ANNOTATION: is_erased.then_some("false")});
+        return ReconcileOutcome::new(vec![patch_volume(&cached.object, annotations, json!({}))]);
+    }
+    let warning = match settings {
         Ok(settings) => match apply_settings(&cached, &settings, cx) {
             // This write changes the volume, so the other writes would fail.
             Some(write) => return ReconcileOutcome::new(vec![write]),
@@ -122,7 +138,7 @@ fn describe_invalid_settings(claim: &PersistentVolumeClaim, detail: String) -> O
             "The settings for copies of the volume {namespace}/{name} have a mistake, and are not applied."
         ),
         next_step: format!(
-            "Correct the annotations that begin with bramble.io/ with `{}`, or the parameters of the claim's StorageClass.",
+            "Correct the annotations that begin with bramble.io/ with `{}`, or the claim's StorageClass.",
             fault.kubectl_command("edit", "pvc")
         ),
         detail,

@@ -13,7 +13,9 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Deserialize;
-use volume_rules::{CLASS_PARAMETERS, ENFORCE_SIZE_ANNOTATION, VolumeSettings, VolumeSettingsError};
+use volume_rules::{
+    CLASS_PARAMETERS, ENFORCE_SIZE_ANNOTATION, KEEP_DELETED_ANNOTATION, VolumeSettings, VolumeSettingsError,
+};
 
 use crate::cache::kind::TypedKind;
 use crate::framework::write::{ApiWrite, ReconcileAction};
@@ -163,7 +165,11 @@ impl CreateLocalVolume {
     fn complete_volume(&self, config_map: Option<&ConfigMap>) -> Result<PersistentVolume, LocalPathError> {
         let (mut volume, path) = (self.volume.clone(), self.choose_path(config_map)?);
         volume.spec.get_or_insert_default().local = Some(LocalVolumeSource { path, fs_type: None });
-        if VolumeSettings::parse(&self.claim, Some(&self.class))?.enforces_size {
+        let settings = VolumeSettings::parse(&self.claim, Some(&self.class))?;
+        if settings.is_erased_with_claim {
+            volume.annotations_mut().insert(KEEP_DELETED_ANNOTATION.to_owned(), "false".to_owned());
+        }
+        if settings.enforces_size {
             volume.annotations_mut().insert(ENFORCE_SIZE_ANNOTATION.to_owned(), "true".to_owned());
         }
         Ok(volume)

@@ -232,3 +232,23 @@ fn invalid_settings_are_a_fault() {
         assert_eq!(fault.is_some_and(|fault| fault.detail.contains(interval)), has_fault);
     }
 }
+
+#[test]
+fn volume_is_erased_with_its_claim_only_if_it_is_ephemeral_or_its_class_opts_out() {
+    let mut sim = cluster_with_volume(&["a"], &json!({}), None);
+    sim.add::<StorageClass>(json!({"metadata": {"name": "c"}, "provisioner": "rancher.io/local-path"}));
+    let pod = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]);
+    for (value, owners, is_erased) in
+        [(Some("false"), None, true), (Some("no"), None, false), (None, Some(pod), true), (None, None, false)]
+    {
+        let class = TargetObject::from_object(&sim.all::<StorageClass>()[0]);
+        let claim = TargetObject::from_object(&sim.all::<PersistentVolumeClaim>()[0]);
+        let patch = json!({"metadata": {"ownerReferences": owners}, "spec": {"storageClassName": "c"}});
+        let writes = vec![
+            ApiWrite::patch_metadata(class, None, json!({"annotations": {KEEP_DELETED_ANNOTATION: value}})),
+            ApiWrite::Patch { target: claim, patch, success_event: None },
+        ];
+        sim.execute(writes).1.unwrap();
+        assert_eq!(settle_all(&mut sim)[0].is_erased_with_claim, is_erased, "{value:?} {owners:?}");
+    }
+}
