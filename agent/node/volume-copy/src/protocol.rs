@@ -33,6 +33,9 @@ pub struct CopyOrigin {
     pub claim: String,
     #[prost(string, tag = "7")]
     pub node: String,
+    /// The size of the directory, for which the receiver makes room. It is zero if the sender has not measured it.
+    #[prost(uint64, tag = "8")]
+    pub source_bytes: u64,
 }
 
 /// The first message of a connection. [`CopyChannel::refuse`] can answer each request.

@@ -7,6 +7,7 @@ mod prebuilt;
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
+use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
 use prost::Message;
 use rustix::fs::FileType;
 
@@ -224,7 +225,11 @@ impl<'a> PendingCopy<'a> {
 
     fn check_free_space(&self) -> Result<()> {
         let path = &self.store.path;
-        if measure_available_bytes(path)? == 0 { Err(CopyError::DiskFull(path.clone())) } else { Ok(()) }
+        // The rest of the copy may never fit, so no deleted volume is erased for it here.
+        make_room_blocking(path, SpaceNeed::Estimated(1)).map_err(|error| match error {
+            DiskSpaceError::Full { path, .. } => CopyError::DiskFull(path),
+            DiskSpaceError::Measure { source, .. } => file_error("read", path)(source),
+        })
     }
 
     fn discard(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use volume_rules::StoredVolume;
 
 use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
-use crate::pages::text::{format_bytes, sanitize_name};
+use crate::pages::text::sanitize_name;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,7 +36,7 @@ impl DeletedVolumeRow {
     }
 
     pub(crate) fn used_text(&self) -> String {
-        self.used_bytes.map_or("unknown".to_owned(), format_bytes)
+        self.used_bytes.map_or("unknown".to_owned(), sys::format_size)
     }
 
     pub(crate) fn remaining_text(&self) -> String {

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use disk_space::SpaceNeed;
 use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use volume_copy::{
-    CopyChannel, CopyOrigin, CopyStatistics, PeerRequest, answer_comparison, receive_copy,
+    CopyChannel, CopyOrigin, CopyStatistics, CopyStore, PeerRequest, answer_comparison, receive_copy,
     receive_last_changes, send_copy, send_last_changes, send_watched_copy,
 };
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
@@ -22,6 +23,7 @@ use crate::error::LocalVolumeError;
 use crate::pause::PodsOfVolume;
 use crate::quota;
 use crate::storage::{history_of_copy, origin_of_copy};
+use crate::usage::measure_directory;
 
 /// A node can read a large unchanged file for this long without sending. The connection notices lost nodes sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -82,6 +84,22 @@ fn refuse_on_error<T>(
     result
 }
 
+/// The transfer continues without the room, because an unchanged copy needs none. The receiver reports a full disk.
+fn make_room_for_copy(store: &CopyStore, origin: &CopyOrigin) {
+    let Some(disk) = store.path().ancestors().find(|path| path.is_dir()) else { return };
+    if disk_space::measure_spare_bytes(disk).is_ok_and(|bytes| bytes >= origin.source_bytes) {
+        return;
+    }
+    // The copy of another directory stays until all files have been sent again.
+    let is_reused =
+        store.read_info().ok().flatten().is_none_or(|info| info.origin.directory_id == origin.directory_id);
+    let reused_bytes = if is_reused { sys::measure_disk_usage(&[store.path().to_owned()]).bytes } else { 0 };
+    let need = SpaceNeed::Known(origin.source_bytes.saturating_sub(reused_bytes).max(1));
+    if let Err(error) = disk_space::make_room_blocking(disk, need) {
+        tracing::debug!(volume = origin.volume, %error, "cannot make room for copy");
+    }
+}
+
 impl VolumeCopyService {
     /// Runs `run` in a thread. Dropping the future closes the channel.
     pub(super) async fn run_with_channel<T: Send + 'static>(
@@ -126,7 +144,13 @@ impl VolumeCopyService {
         let history = volumes.with_keeper(volume, &path, |keeper| keeper.begin_copy(volume, is_last))?;
         // The versions from an earlier move are obsolete: that move can no longer delete a directory with a new history.
         files.discard_sent_versions()?;
-        let origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
+        let mut origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
+        // The measurement reads the whole tree, so a regular copy has one only after a failure.
+        if matches!(purpose, CopyPurpose::Move | CopyPurpose::FirstUpdate)
+            || (!is_last && self.copy_problems.lock().contains_key(&volume.name))
+        {
+            origin.source_bytes = measure_directory(&path).map_or(0, |usage| usage.bytes.used);
+        }
         let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
         let (copy, _scratch) =
             files.guards.with_move(volume, |state| state.watched.take()).filter(|_| is_last).unzip();
@@ -244,7 +268,8 @@ impl VolumeCopyService {
                 });
                 let store = refuse_on_error(channel, store)?;
                 let (claim, node) = (volume.claim.clone(), volume.placement.node.clone());
-                let origin = CopyOrigin { claim, node, ..origin };
+                make_room_for_copy(&store, &origin);
+                let origin = CopyOrigin { claim, node, source_bytes: 0, ..origin };
                 match guards.with_move(volume, |state| state.prebuilt.take()).filter(|_| volume.is_stopped())
                 {
                     Some((mut prebuilt, scratch)) => {

@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, UpdateImpact};
 use sys::format_error_chain;
 use volume_rules::{LocalVolume, RETENTION_TICK, StoredVolume};
 
@@ -51,6 +51,7 @@ fn describe_earlier_data(claim: &PersistentVolumeClaim, deleted: &[StoredVolume]
             "`kube-config volume undelete {claim}` brings the earlier data back. If you no longer need that data, run \
              `kube-config volume erase {claim}`."
         ),
+        update_impact: UpdateImpact::Harmless,
         ..ObjectFault::new("PersistentVolumeClaim", &namespace, &name, EARLIER_DATA_REASON)
     })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{self, State};
-use volume_copy::{CopyChannel, CopyError, measure_available_bytes, send_comparison};
+use volume_copy::{CopyChannel, CopyError, send_comparison};
 use volume_rules::{LocalVolume, StepReport, TransferProgress, TransferStep, VolumeTransfer};
 
 use super::connections::CopyPurpose;
@@ -121,7 +121,7 @@ impl VolumeCopyService {
             (self.check_copy_location(volume, path)?, self.volumes.files(volume, path).copy_store());
         Ok(StepReport {
             used_bytes: measure_directory(store.path()).map_or(0, |usage| usage.bytes.used),
-            available_bytes: measure_available_bytes(&disk)?,
+            available_bytes: disk_space::measure_obtainable_bytes(&disk).map_err(file_error(&disk))?,
             disk: disk.metadata().map_err(file_error(&disk))?.dev(),
             ..StepReport::default()
         })
