@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use api_client::ApiClient;
-use auto_backup::{BackupCluster, BackupService, EvictionLimit, ResticHost, SETTINGS_STORE_KEY};
+use auto_backup::{BackupCluster, BackupService, ResticHost, SETTINGS_STORE_KEY};
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::peers::member_client::MemberClient;
@@ -25,20 +25,13 @@ use crate::config::AgentConfig;
 
 pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     let eviction = config.eviction_config()?;
-    let highest_threshold = |signals: &[EvictionSignal]| -> EvictionLimit {
-        let thresholds = eviction.thresholds.iter().filter(|threshold| signals.contains(&threshold.signal));
-        let shares: Vec<_> = thresholds.map(|threshold| threshold.minimum_available).collect();
-        Arc::new(move |capacity| shares.iter().map(|share| share.of_capacity(capacity)).max().unwrap_or(0))
-    };
     Ok(ResticHost {
         run_dir: config.run_dir.clone(),
         data_dir: config.data_dir.clone(),
         cgroup_root: config.cgroup_root.clone(),
-        memory_threshold: highest_threshold(&[EvictionSignal::MemoryAvailable]),
-        disk_threshold: highest_threshold(&[
-            EvictionSignal::NodefsAvailable,
-            EvictionSignal::ImagefsAvailable,
-        ]),
+        memory_threshold: Arc::new(move |capacity| {
+            eviction.highest_threshold(EvictionSignal::MemoryAvailable, capacity)
+        }),
     })
 }
 

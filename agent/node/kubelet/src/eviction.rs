@@ -1,20 +1,20 @@
 //! Keeps the node usable when memory, disk space, inodes or process IDs run out.
 //!
 //! [`EvictionManager`] reads the signals and passes them to the `pressure_tracker`, which decides on the node's
-//! pressure conditions and on the resource to reclaim. If it is the disk, logs, ended containers and unused
-//! images are removed first. If that is not enough, one pod is evicted, and the signals are read again. Deleting
-//! files from an SD card takes long, so the disk has a manager of its own.
+//! pressure conditions and on the resource to reclaim. If it is the disk, logs, ended containers, unused images and
+//! deleted volumes are removed first. If that is not enough, one pod is evicted, and the signals are read again.
+//! Deleting files from an SD card takes long, so the disk has a manager of its own.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disk_space::ReclaimableStorage;
 use kube_core::ResourceExt;
-use sys::format_size;
+use sys::{DiskUsage, format_size};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::eviction::image_gc::remove_unused_images;
 use crate::node::local_node::LocalNode;
 use crate::node::pressure::{EVICTED_REASON, PressureCondition};
 use crate::pod::cleanup::remove_dead_containers;
@@ -31,6 +31,7 @@ mod message;
 mod pod_usage;
 mod pressure_tracker;
 mod ranking;
+mod reclaimable_storage;
 mod signal;
 mod stall_monitor;
 
@@ -210,7 +211,7 @@ impl EvictionManager {
         !self.evicted_pods.is_empty() && self.running_eviction.as_ref().is_some_and(is_running)
     }
 
-    /// Removes logs, ended containers and unused images. Returns whether that was enough.
+    /// Removes logs, ended containers, unused images and deleted volumes. Returns whether that was enough.
     async fn collect_garbage(&self, exceeded: &ExceededThreshold) -> bool {
         let read_signals = || (self.read_signals)(ResourceGroup::Disk);
         // Images are also removed for a soft threshold in its grace period, because it would keep the condition
@@ -223,15 +224,19 @@ impl EvictionManager {
             })
         };
         remove_dead_containers(&self.node).await;
-        // Images that are on a file system of their own do not help the node's.
-        let has_image_file_system = read_signals().contains_key(&EvictionSignal::ImagefsAvailable);
-        let is_node_file_system = matches!(
-            exceeded.threshold.signal,
-            EvictionSignal::NodefsAvailable | EvictionSignal::NodefsInodesFree
-        );
-        if !(has_image_file_system && is_node_file_system) {
-            remove_unused_images(&self.node, is_space_needed).await;
-        }
+        let disk = match exceeded.threshold.signal {
+            EvictionSignal::ImagefsAvailable | EvictionSignal::ImagefsInodesFree => {
+                self.node.config.layers_dir()
+            }
+            _ => self.node.config.state_dir.clone(),
+        };
+        let measure_shortage =
+            || match (exceeded.threshold.signal.resource(), exceeded.shortage(&read_signals())) {
+                (StarvedResource::Inodes, inodes) => DiskUsage { bytes: 0, inodes },
+                (_, bytes) => DiskUsage { bytes, inodes: 0 },
+            };
+        self.node.remove_unused_images(&disk, &is_space_needed).await;
+        disk_space::reclaim_space(&*self.node, &disk, &measure_shortage).await;
         exceeded.is_resolved(&read_signals())
     }
 

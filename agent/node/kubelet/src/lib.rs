@@ -114,8 +114,6 @@ pub struct KubeletConfig {
     /// Whether the kubelet may mount file systems: tmpfs for secrets and bind mounts for subPaths. Only tests
     /// run without mounts, and then also without plugins.
     pub can_mount: bool,
-    /// The disk usage in percent at which unused images are removed, and the usage at which that stops.
-    pub image_gc_thresholds_percent: (u64, u64),
     pub eviction: EvictionConfig,
     /// Tells which of the node's API watches have stalled. The node is not Ready while a watch is stalled.
     pub watch_health: WatchHealth,
@@ -132,6 +130,11 @@ pub struct CertificateExpiry {
 }
 
 impl KubeletConfig {
+    /// The runtime unpacks images here. The directory can be on a file system of its own.
+    pub(crate) fn layers_dir(&self) -> PathBuf {
+        self.state_dir.join("layers")
+    }
+
     /// All current addresses of the node, its main address first.
     pub(crate) fn current_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.addresses.clone();
@@ -170,7 +173,6 @@ impl Default for KubeletConfig {
             lease_duration: Duration::from_secs(10),
             read_node_resolv_conf: || std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
             can_mount: true,
-            image_gc_thresholds_percent: (85, 80),
             eviction: EvictionConfig::disabled(),
             watch_health: WatchHealth::default(),
             certificate_expiry: watch::channel(CertificateExpiry::default()).1,
@@ -332,6 +334,7 @@ impl Kubelet {
             self.node.csi.recover_mounts().await;
             self.node.devices.recover_devices().await;
         }
+        let _storage = disk_space::register_storage(self.node.clone());
         let (lease_owner, current_lease_owner) = watch::channel(None);
         let node_status_updater = node::status::NodeStatusUpdater {
             config: self.node.config.clone(),

@@ -34,7 +34,7 @@ pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
 pub use export::export_copy;
 pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
-pub use receiver::{PrebuiltDirectory, measure_available_bytes, receive_copy, receive_last_changes};
+pub use receiver::{PrebuiltDirectory, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
     CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,

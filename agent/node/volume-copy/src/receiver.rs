@@ -23,9 +23,6 @@ use crate::store::{
     create_private_directory, now_seconds, shard_of,
 };
 
-/// A copy leaves free a tenth of the disk, or this much, so that it does not cause the eviction of pods.
-const MAX_RESERVED_BYTES: u64 = 10 << 30;
-
 #[derive(Clone, Copy)]
 struct ListingSummary {
     size: u64,
@@ -106,13 +103,6 @@ fn verify_with_keep_alives(store: &CopyStore, channel: &mut CopyChannel) -> Resu
             Err(error) => return Err(error),
         }
     }
-}
-
-/// Returns how much more copies may write to the disk of `path`.
-pub fn measure_available_bytes(path: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(path).map_err(file_error("read", path))?;
-    let reserved_bytes = (disk.f_blocks * disk.f_frsize / 10).min(MAX_RESERVED_BYTES);
-    Ok((disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes))
 }
 
 impl<'a> PendingCopy<'a> {

@@ -37,7 +37,7 @@ impl DirectorySnapshot {
         source: &Path,
         scratch: &Path,
         changed_since: i64,
-        max_bytes: u64,
+        make_room: impl FnOnce(u64) -> bool,
         writers: &dyn VolumeWriters,
     ) -> Result<Self> {
         let survey = || {
@@ -50,7 +50,7 @@ impl DirectorySnapshot {
             return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts });
         }
         create_private_directory(scratch).map_err(file_error("create", scratch))?;
-        if other_bytes > max_bytes {
+        if other_bytes > 0 && !make_room(other_bytes) {
             return Err(CopyError::DiskFull(source.to_owned()));
         }
         let (store, tree) = (CopyStore::new(scratch.join("copy")), scratch.join("files"));

@@ -4,6 +4,7 @@
 use std::fs;
 
 use agent_socket::{BackupRetention, BackupSnapshot};
+use disk_space::{SpaceNeed, make_room_blocking};
 use jiff::Timestamp;
 use local_volumes::{BackedUpVolume, LocalVolumeError};
 use rustix::mount::UnmountFlags;
@@ -101,17 +102,22 @@ impl ResticSession {
 
     pub(crate) fn save_volume(&self, origin: &SnapshotOrigin, source: &BackedUpVolume) -> Result<()> {
         let (started_at, volume) = (Timestamp::now().as_second(), &source.volume);
-        let save = |changed_since| {
+        let save = |changed_since, need: fn(u64) -> SpaceNeed| {
             source.with_snapshot(
                 changed_since,
-                |path| self.measure_spare_disk(path),
+                |path, bytes| make_room_blocking(path, need(bytes)).is_ok(),
                 |snapshot| self.save_snapshot(origin, &volume.claim, snapshot),
             )
         };
         for seconds in UNCHANGED_SECONDS {
-            let result = save(started_at.saturating_sub(seconds)).or_else(|error| match error.cause() {
-                FailureCause::NodeDiskFull => save(Timestamp::now().as_second() - MIN_UNCHANGED_SECONDS),
-                _ => Err(error),
+            // The second attempt copies fewer files, so no deleted volume is erased for the first attempt.
+            let result = save(started_at.saturating_sub(seconds), SpaceNeed::Estimated).or_else(|error| {
+                match error.cause() {
+                    FailureCause::NodeDiskFull => {
+                        save(Timestamp::now().as_second() - MIN_UNCHANGED_SECONDS, SpaceNeed::Known)
+                    }
+                    _ => Err(error),
+                }
             });
             if !matches!(result, Err(AutoBackupError::Volume(LocalVolumeError::Copy(CopyError::Changed(_)))))
             {
@@ -151,8 +157,16 @@ impl ResticSession {
         snapshot: &BackupSnapshot,
         target: &BackedUpVolume,
     ) -> Result<String> {
+        #[derive(Deserialize)]
+        struct Stats {
+            total_size: u64,
+        }
         let name = format!("pvc-backup-{}", snapshot.id);
         target.import_copy(&name, |directory| {
+            let stats = self.run(RunMode::Long, &["stats", "--no-lock", "--json", &snapshot.id])?;
+            let need = SpaceNeed::Known(serde_json::from_slice::<Stats>(&stats)?.total_size);
+            // The size includes the holes of sparse files, so the files may fit in spite of an error.
+            let _ = make_room_blocking(directory, need);
             let arguments =
                 ["restore", "--no-lock", "--sparse", &snapshot.id, "--target", &directory.to_string_lossy()];
             self.run(RunMode::Download(directory), &arguments).map(|_| directory.join(&snapshot.claim))

@@ -8,6 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use disk_space::{SpaceNeed, make_room_blocking};
 use runtime::{BackgroundCgroup, NodeResources};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
@@ -25,7 +26,6 @@ const MIN_MEMORY_BYTES: u64 = 80 << 20;
 const MAX_MEMORY_BYTES: u64 = 320 << 20;
 /// restic is killed when the node is this close to evicting pods. restic's limit leaves twice this margin free.
 const MEMORY_MARGIN_BYTES: u64 = 16 << 20;
-const DISK_MARGIN_BYTES: u64 = 32 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first version with exit codes for each cause, and with REST on a Unix socket.
 const MIN_VERSION: [u32; 2] = [0, 17];
@@ -47,7 +47,6 @@ pub(super) struct SessionConfig {
     pub lock_owner: String,
     pub cgroup_root: String,
     pub memory_threshold: EvictionLimit,
-    pub disk_threshold: EvictionLimit,
     pub cancellation: CancellationToken,
 }
 
@@ -99,14 +98,6 @@ impl ResticSession {
     fn measure_spare_memory(&self) -> (u64, u64) {
         let memory = NodeResources::read(&self.config.cgroup_root, "").memory;
         (memory.available.saturating_sub((self.config.memory_threshold)(memory.capacity)), memory.capacity)
-    }
-
-    /// Returns how much can be written to the disk of `path` before pods are evicted.
-    pub(super) fn measure_spare_disk(&self, path: &Path) -> u64 {
-        let Ok(disk) = rustix::fs::statvfs(path) else { return 0 };
-        let reserved_bytes = (self.config.disk_threshold)(disk.f_blocks * disk.f_frsize) + DISK_MARGIN_BYTES;
-        let spare_bytes = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes);
-        spare_bytes.min(volume_copy::measure_available_bytes(path).unwrap_or(0))
     }
 
     /// Returns the standard output.
@@ -220,7 +211,8 @@ impl ResticSession {
                     .with_detail("restic was stopped to make room for pods")
                     .into());
             }
-            if matches!(mode, RunMode::Download(path) if self.measure_spare_disk(path) == 0) {
+            if matches!(mode, RunMode::Download(path) if make_room_blocking(path, SpaceNeed::Estimated(0)).is_err())
+            {
                 return Err(FailureCause::NodeDiskFull.into());
             }
             std::thread::sleep(POLL_INTERVAL);

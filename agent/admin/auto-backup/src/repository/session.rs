@@ -35,7 +35,6 @@ pub struct ResticHost {
     pub data_dir: PathBuf,
     pub cgroup_root: String,
     pub memory_threshold: EvictionLimit,
-    pub disk_threshold: EvictionLimit,
 }
 
 #[async_trait::async_trait]
@@ -89,7 +88,6 @@ impl ResticHost {
             lock_owner: lock_owner.to_owned(),
             cgroup_root: self.cgroup_root.clone(),
             memory_threshold: self.memory_threshold.clone(),
-            disk_threshold: self.disk_threshold.clone(),
             cancellation,
         };
         fs::DirBuilder::new()

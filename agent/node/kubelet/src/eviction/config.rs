@@ -13,8 +13,7 @@ use super::signal::EvictionSignal;
 /// How long a condition stays if the same pressure keeps returning, unless the settings say longer. It is
 /// upstream's default for all cases.
 pub const MAX_PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
-/// Pods that fill the disk slowly are stopped gracefully, before the hard threshold kills them. Unused images are
-/// removed earlier, when less than 15 % are free, and the registry leaves 16 % free.
+/// Pods that fill the disk slowly are stopped gracefully, before the hard threshold kills them.
 const DEFAULT_SOFT_DISK_THRESHOLD: ResourceShare = ResourceShare { amount: 1280 << 20, fraction: 0.12 };
 const DEFAULT_SOFT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
@@ -125,6 +124,12 @@ impl EvictionConfig {
             pressure_transition_period: Duration::ZERO,
             max_pod_grace_period: Duration::ZERO,
         }
+    }
+
+    /// Returns the available amount below which a soft or hard threshold is exceeded.
+    pub fn highest_threshold(&self, signal: EvictionSignal, capacity: u64) -> u64 {
+        let thresholds = self.thresholds.iter().filter(|threshold| threshold.signal == signal);
+        thresholds.map(|threshold| threshold.minimum_available.of_capacity(capacity)).max().unwrap_or(0)
     }
 
     /// Returns how much of a resource pods cannot use, because they would be evicted first.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disk_space::{IMAGE_GC_HIGH_PERCENT, IMAGE_GC_LOW_PERCENT};
 use runtime::Image;
 use sys::format_size;
 use tokio::time::Instant;
@@ -17,22 +18,21 @@ const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Periodically removes unused images until shut down, if the disk is nearly full.
 pub(crate) async fn run_image_gc(node: Arc<LocalNode>, shutdown: CancellationToken) {
-    let layers_dir = node.config.state_dir.join("layers");
+    let layers_dir = node.config.layers_dir();
     let is_fuller_than = |percent: u64| {
         FileSystemStats::read(&layers_dir).is_some_and(|stats| {
             let used_bytes = stats.bytes.capacity.saturating_sub(stats.bytes.available);
             used_bytes > stats.bytes.capacity / 100 * percent
         })
     };
-    let (high, low) = node.config.image_gc_thresholds_percent;
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(IMAGE_GC_INTERVAL) => {}
         }
         // Without a need for space, this only updates the times.
-        let is_nearly_full = is_fuller_than(high);
-        remove_unused_images(&node, || is_nearly_full && is_fuller_than(low)).await;
+        let is_nearly_full = is_fuller_than(IMAGE_GC_HIGH_PERCENT);
+        remove_unused_images(&node, || is_nearly_full && is_fuller_than(IMAGE_GC_LOW_PERCENT)).await;
     }
 }
 

@@ -22,7 +22,12 @@ impl ExceededThreshold {
 
     /// Whether the resource and the minimum reclaim are available in `signals`.
     pub(crate) fn is_resolved(&self, signals: &SignalValues) -> bool {
-        signals.get(&self.threshold.signal).is_none_or(|value| !is_exceeded(&self.threshold, *value, true))
+        self.shortage(signals) == 0
+    }
+
+    /// Returns how much has to be freed until the threshold is resolved.
+    pub(crate) fn shortage(&self, signals: &SignalValues) -> u64 {
+        signals.get(&self.threshold.signal).map_or(0, |value| shortage(&self.threshold, *value, true))
     }
 }
 
@@ -56,7 +61,7 @@ impl PressureTracker {
             let grace_period = threshold.grace_period.unwrap_or_default();
             let is_evicting = since.is_some_and(|since| now >= since + grace_period);
             let value = signals.get(&threshold.signal);
-            let Some(value) = value.filter(|value| is_exceeded(threshold, **value, is_evicting)) else {
+            let Some(value) = value.filter(|value| shortage(threshold, **value, is_evicting) > 0) else {
                 *since = None;
                 continue;
             };
@@ -104,10 +109,11 @@ fn record_pressure(
     (state.is_true, state.last_pressure) = (true, now);
 }
 
-/// Whether a threshold is exceeded. While pods are evicted, the minimum reclaim has to be available as well.
-fn is_exceeded(threshold: &EvictionThreshold, value: SignalValue, is_evicting: bool) -> bool {
+/// Returns by how much a threshold is exceeded. While pods are evicted, the minimum reclaim has to be available too.
+fn shortage(threshold: &EvictionThreshold, value: SignalValue, is_evicting: bool) -> u64 {
     let reclaim = if is_evicting { threshold.minimum_reclaim.of_capacity(value.capacity) } else { 0 };
-    value.available < threshold.minimum_available.of_capacity(value.capacity).saturating_add(reclaim)
+    let required = threshold.minimum_available.of_capacity(value.capacity).saturating_add(reclaim);
+    required.saturating_sub(value.available)
 }
 
 #[cfg(test)]

@@ -141,7 +141,7 @@ fn read_disk(config: &KubeletConfig) -> Vec<(EvictionSignal, SignalValue)> {
     let Some(node) = FileSystemStats::read(&config.state_dir) else { return Vec::new() };
     let mut signals =
         vec![(EvictionSignal::NodefsAvailable, node.bytes), (EvictionSignal::NodefsInodesFree, node.inodes)];
-    let images = FileSystemStats::read(&config.state_dir.join("layers"));
+    let images = FileSystemStats::read(&config.layers_dir());
     if let Some(images) = images.filter(|images| images.id != node.id) {
         signals.push((EvictionSignal::ImagefsAvailable, images.bytes));
         signals.push((EvictionSignal::ImagefsInodesFree, images.inodes));

@@ -51,7 +51,6 @@ pub(super) async fn serve_configuration(State(node): State<Arc<LocalNode>>) -> J
             (signal.name(), config.eviction.hard_threshold(*signal, value.capacity).to_string())
         })
         .collect();
-    let (high_percent, low_percent) = config.image_gc_thresholds_percent;
     Json(json!({"kubeletconfig": {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -66,8 +65,8 @@ pub(super) async fn serve_configuration(State(node): State<Arc<LocalNode>>) -> J
         "podPidsLimit": config.pod_pids_limit.filter(|limit| *limit > 0).map_or(json!(-1), Value::from),
         "allowedUnsafeSysctls": config.allowed_unsafe_sysctls,
         "nodeLeaseDurationSeconds": config.lease_duration.as_secs(),
-        "imageGCHighThresholdPercent": high_percent,
-        "imageGCLowThresholdPercent": low_percent,
+        "imageGCHighThresholdPercent": disk_space::IMAGE_GC_HIGH_PERCENT,
+        "imageGCLowThresholdPercent": disk_space::IMAGE_GC_LOW_PERCENT,
         "evictionHard": hard_thresholds,
         "evictionMaxPodGracePeriod": config.eviction.max_pod_grace_period.as_secs(),
     }}))

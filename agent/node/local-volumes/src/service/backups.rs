@@ -31,7 +31,7 @@ impl BackedUpVolume {
     pub fn with_snapshot<T, E: From<LocalVolumeError>>(
         &self,
         changed_since: i64,
-        measure_spare_bytes: impl FnOnce(&Path) -> u64,
+        make_room: impl FnOnce(&Path, u64) -> bool,
         read: impl FnOnce(&DirectorySnapshot) -> Result<T, E>,
     ) -> Result<T, E> {
         let (volumes, volume) = (&self.service.volumes, &self.volume);
@@ -47,8 +47,8 @@ impl BackedUpVolume {
         let pods =
             PodsOfVolume { freezer: &self.service.freezer, directories: &volumes.directories, path: &path };
         // In the volume itself, statvfs would report the size limit.
-        let spare_bytes = measure_spare_bytes(path.parent().unwrap_or(&path));
-        let snapshot = DirectorySnapshot::take(&path, &scratch.path, changed_since, spare_bytes, &pods);
+        let make_room = |bytes| make_room(path.parent().unwrap_or(&path), bytes);
+        let snapshot = DirectorySnapshot::take(&path, &scratch.path, changed_since, make_room, &pods);
         drop(lock);
         // The claim can have been deleted while its files were read.
         volumes.directories.check_directory(&path)?;

@@ -140,7 +140,7 @@ impl ImageRegistry {
         match parts.method {
             Method::GET => upload_status(StatusCode::NO_CONTENT, repository, id, &upload),
             Method::PATCH => {
-                upload.append(body.into_data_stream()).await?;
+                upload.append_body(body).await?;
                 upload_status(StatusCode::ACCEPTED, repository, id, &upload)
             }
             Method::PUT => {
@@ -167,7 +167,7 @@ impl ImageRegistry {
         if !runtime::is_sha256_digest(digest) {
             return Err(RegistryApiError::invalid_digest(digest));
         }
-        upload.append(body.into_data_stream()).await?;
+        upload.append_body(body).await?;
         let result = upload.commit(digest).await;
         self.uploads.remove(id);
         result?;

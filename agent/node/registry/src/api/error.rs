@@ -96,7 +96,7 @@ impl From<BlobStoreError> for RegistryApiError {
         };
         match error {
             // Clients hide the messages of server errors, so this has the status of a client error.
-            BlobStoreError::DiskFull { .. } => Self::new(StatusCode::PAYLOAD_TOO_LARGE, "DENIED", message),
+            BlobStoreError::DiskSpace(_) => Self::new(StatusCode::PAYLOAD_TOO_LARGE, "DENIED", message),
             BlobStoreError::WrongDigest { .. } => {
                 Self::new(StatusCode::BAD_REQUEST, "DIGEST_INVALID", message)
             }

@@ -87,8 +87,9 @@ impl BlobCopies {
     async fn copy_to_one_of(&self, digest: &str, nodes: Vec<String>) -> bool {
         for node in rank_nodes(digest, nodes).into_iter().take(MAX_COPY_ATTEMPTS) {
             // It may have been deleted in the meantime.
+            let Some(size) = self.blobs.blob_size(digest).await else { return true };
             let Some(content) = self.blobs.read_blob(digest, 0).await else { return true };
-            match self.nodes.store_blob(&node, digest, content).await {
+            match self.nodes.store_blob(&node, digest, size, content).await {
                 Ok(()) => {
                     tracing::debug!(%node, digest, "copied blob to another node");
                     return true;
@@ -138,8 +139,9 @@ mod tests {
     #[tokio::test]
     async fn failed_copy_is_reported_and_tried_again() {
         let dir = tempfile::tempdir().unwrap();
-        let mut full_store = BlobStore::open(&dir.path().join("full")).unwrap();
-        full_store.reserved_percent = 101;
+        let full_store = BlobStore::open(&dir.path().join("full")).unwrap();
+        // Each upload fails, as on a full disk.
+        std::fs::remove_dir(dir.path().join("full/uploads")).unwrap();
         let full_node = NodeContent::new(Arc::new(full_store), Arc::new(ImageSharing::default()));
         let other_node = new_node_content(dir.path(), "other");
         let nodes = |nodes| NodeBlobClient(Arc::new(TestTransport { own_name: "own", nodes }));

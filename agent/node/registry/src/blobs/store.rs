@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use axum::body::{Body, HttpBody};
 use bytes::Bytes;
+use disk_space::{DiskSpaceError, SpaceNeed};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
@@ -26,18 +28,12 @@ use tokio_util::io::ReaderStream;
 /// would delay other tasks on a Pi.
 const WRITE_SIZE: usize = 64 << 10;
 const READ_SIZE: usize = 32 << 10;
-/// The part of the disk that uploads leave free. The kubelet removes unused images when less than 15 % are free.
-const RESERVED_PERCENT: u64 = 16;
 
 /// Why a blob cannot be stored.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobStoreError {
-    #[error(
-        "the disk of this node is too full: {} MiB are free, of which pods need {} MiB. Delete images, or push to another node",
-        free >> 20,
-        reserved >> 20
-    )]
-    DiskFull { free: u64, reserved: u64 },
+    #[error(transparent)]
+    DiskSpace(#[from] DiskSpaceError),
     #[error("the content has the digest {actual}, not {expected}")]
     WrongDigest { expected: String, actual: String },
     #[error("the upload has {size} bytes, but the next part begins at {offset}")]
@@ -54,7 +50,6 @@ fn disk_error(operation: &'static str) -> impl FnOnce(io::Error) -> BlobStoreErr
 #[derive(Debug)]
 pub struct BlobStore {
     dir: PathBuf,
-    pub(crate) reserved_percent: u64,
     next_upload: AtomicU64,
     /// When blobs were stored, or last needed for a new image. Garbage collection spares them for some time.
     last_used: Mutex<HashMap<String, Instant>>,
@@ -75,17 +70,15 @@ impl BlobStore {
     pub(crate) fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
-            reserved_percent: RESERVED_PERCENT,
             next_upload: AtomicU64::new(0),
             last_used: Mutex::default(),
             deletion_lock: RwLock::default(),
         }
     }
 
-    /// Opens a store that also works on a machine whose disk is nearly full.
     #[cfg(test)]
     pub(crate) fn open_for_test(dir: &Path) -> Arc<Self> {
-        Arc::new(Self { reserved_percent: 0, ..Self::open(dir).unwrap() })
+        Arc::new(Self::open(dir).unwrap())
     }
 
     fn blobs_dir(&self) -> PathBuf {
@@ -196,15 +189,6 @@ impl BlobStore {
         drop(no_search);
         run_blocking(move || moved_files.iter().try_for_each(fs::remove_file)).await
     }
-
-    /// Returns an error if pods would have too little disk space after `length` more bytes.
-    fn ensure_disk_space(&self, length: u64) -> Result<(), BlobStoreError> {
-        let disk = rustix::fs::statvfs(&self.dir)
-            .map_err(|error| disk_error("check the free disk space")(error.into()))?;
-        let free = disk.f_bavail * disk.f_frsize;
-        let reserved = disk.f_blocks * disk.f_frsize / 100 * self.reserved_percent;
-        if free < reserved + length { Err(BlobStoreError::DiskFull { free, reserved }) } else { Ok(()) }
-    }
 }
 
 /// An unfinished blob. Clones share it. Its file is deleted when all clones are dropped.
@@ -233,6 +217,16 @@ impl BlobUpload {
         if size == offset { Ok(()) } else { Err(BlobStoreError::WrongOffset { size, offset }) }
     }
 
+    /// Appends the body of a request. If its announced length cannot fit, nothing is deleted to make room.
+    pub(crate) async fn append_body(&self, body: Body) -> Result<(), BlobStoreError> {
+        self.make_room(body.size_hint().lower()).await?;
+        self.append(body.into_data_stream()).await
+    }
+
+    async fn make_room(&self, bytes: u64) -> Result<(), BlobStoreError> {
+        Ok(disk_space::make_room(&self.store.dir, SpaceNeed::Known(bytes)).await?)
+    }
+
     /// Appends the parts of a stream. If it fails, what was received before may be appended.
     pub(crate) async fn append<E>(
         &self,
@@ -256,11 +250,11 @@ impl BlobUpload {
     }
 
     async fn write(&self, parts: Vec<Bytes>) -> Result<(), BlobStoreError> {
+        self.make_room(parts.iter().map(|part| part.len() as u64).sum()).await?;
         let this = self.clone();
         let write_parts = move || {
             let mut file = this.file.lock();
-            let length = parts.iter().map(|part| part.len() as u64).sum();
-            let result = this.store.ensure_disk_space(length).and_then(|()| file.write(&parts));
+            let result = file.write(&parts);
             this.size.store(file.size, Ordering::Relaxed);
             result
         };
@@ -392,11 +386,9 @@ mod tests {
     #[tokio::test]
     async fn uploads_leave_disk_space_for_pods() {
         let dir = tempfile::tempdir().unwrap();
-        let mut store = BlobStore::open(dir.path()).unwrap();
-        store.reserved_percent = 101;
-        let upload = Arc::new(store).start_upload().await.unwrap();
-        let error = upload.append(parts(&["x"])).await.unwrap_err();
-        assert!(matches!(error, BlobStoreError::DiskFull { .. }), "{error}");
+        let upload = BlobStore::open_for_test(dir.path()).start_upload().await.unwrap();
+        let error = upload.make_room(u64::MAX).await.unwrap_err();
+        assert!(matches!(error, BlobStoreError::DiskSpace(DiskSpaceError::Full { .. })), "{error}");
         assert_eq!(upload.size(), 0);
     }
 }

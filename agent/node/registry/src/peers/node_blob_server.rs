@@ -66,7 +66,7 @@ async fn store_blob(
     body: Body,
 ) -> Result<StatusCode, RegistryApiError> {
     let upload = content.blobs.start_upload().await?;
-    upload.append(body.into_data_stream()).await?;
+    upload.append_body(body).await?;
     upload.commit(&digest).await?;
     Ok(StatusCode::CREATED)
 }

@@ -95,9 +95,18 @@ impl NodeBlobClient {
         self.post(tracker, &format!("/layers/{digest}/route"), &failed_node).await
     }
 
-    /// Stores a blob on another node, which verifies its digest.
-    pub(crate) async fn store_blob(&self, node: &str, digest: &str, content: LayerContent) -> io::Result<()> {
-        let request = Request::put(format!("/blobs/{digest}")).body(Body::from_stream(content));
+    /// Stores a blob on another node, which verifies its digest. The size lets that node refuse a blob that cannot fit
+    /// before it deletes anything.
+    pub(crate) async fn store_blob(
+        &self,
+        node: &str,
+        digest: &str,
+        size: u64,
+        content: LayerContent,
+    ) -> io::Result<()> {
+        let request = Request::put(format!("/blobs/{digest}"))
+            .header(header::CONTENT_LENGTH, size)
+            .body(Body::from_stream(content));
         let response = self.0.send_request(node, request.map_err(io::Error::other)?).await?;
         ensure_success(response).await.map(drop)
     }

@@ -22,6 +22,7 @@ use crate::image::nullable_json::null_items_as_default;
 use crate::image::platform::NodePlatform;
 use crate::image::reference;
 use crate::image::resolver::{self, ImageContentProvider, ResolveImageError};
+use crate::image::space_request::make_room_for_image;
 use crate::image::store::ImageRecord;
 
 /// Maximum size of an unpacked archive in bytes.
@@ -61,6 +62,8 @@ enum ImageArchiveError {
     LayerCountMismatch,
     #[error(transparent)]
     UnpackLayer(#[from] LayerUnpackError),
+    #[error(transparent)]
+    DiskSpace(#[from] disk_space::DiskSpaceError),
     #[error("record the image")]
     RecordImage(#[source] io::Error),
 }
@@ -71,6 +74,9 @@ pub(crate) async fn load_image_archive(
     archive: &Path,
 ) -> Result<Vec<Image>, RuntimeError> {
     let name = archive.display().to_string();
+    make_room_for_image(&images.ingest_dir(), file_size(archive))
+        .await
+        .map_err(|e| RuntimeError::pull_failed(&name, e))?;
     let scratch = images
         .create_scratch_dir()
         .map_err(|e| RuntimeError::NodeFailure(format!("create a directory for the archive's files: {e}")))?;
@@ -85,6 +91,11 @@ pub(crate) async fn load_image_archive(
         loaded_images.push(result.map_err(|e| archive.invalid_content_error(e))?);
     }
     Ok(loaded_images)
+}
+
+/// A file that is missing counts nothing. The error is reported when the file is opened.
+fn file_size(path: &Path) -> u64 {
+    path.metadata().map_or(0, |metadata| metadata.len())
 }
 
 fn extract_files(archive: &Path, target_dir: &Path) -> io::Result<ArchiveFiles> {
@@ -398,6 +409,10 @@ async fn add_archived_image(
     let layer_names: Vec<String> =
         manifest::compute_chain_ids(diff_ids).iter().map(|id| store::layer_dir_name(id)).collect();
     let _pin = images.layers.pin(layer_names.clone());
+    let missing_layers =
+        archived_image.layers.iter().zip(&layer_names).filter(|(_, name)| !images.layers.contains(name));
+    let missing_bytes = missing_layers.map(|(file, _)| file_size(file)).sum();
+    make_room_for_image(&images.layers.dir, missing_bytes).await?;
     for (i, layer) in archived_image.layers.iter().enumerate() {
         let _lock = images.layers.lock(&layer_names[i]).await;
         if !images.layers.contains(&layer_names[i]) {

@@ -13,4 +13,5 @@ pub(crate) mod reference_parser;
 pub(crate) mod registry;
 pub(crate) mod resolver;
 pub(crate) mod running_pulls;
+pub(crate) mod space_request;
 pub(crate) mod store;

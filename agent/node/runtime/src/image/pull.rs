@@ -20,6 +20,7 @@ use crate::image::reference::{self, RegistryEndpoint};
 use crate::image::registry::client::RegistryClient;
 use crate::image::registry::response::RegistryError;
 use crate::image::resolver::{self, ImageContentProvider, ResolveImageError, ResolvedImage};
+use crate::image::space_request::make_room_for_image;
 use crate::image::store::ImageRecord;
 
 /// Maximum number of layers of one image that are downloaded at the same time. Three are enough for a home
@@ -217,7 +218,11 @@ impl PullSession<'_> {
     ) -> Result<(), RuntimeError> {
         let missing_layers: Vec<usize> =
             (0..layer_names.len()).filter(|i| !images.layers.contains(&layer_names[*i])).collect();
-        let total_bytes = missing_layers.iter().map(|i| manifest.layers[*i].size).sum();
+        let total_bytes =
+            missing_layers.iter().map(|i| manifest.layers[*i].size).fold(0, u64::saturating_add);
+        make_room_for_image(&images.layers.dir, total_bytes)
+            .await
+            .map_err(|e| RuntimeError::pull_failed(self.image_name, e))?;
         progress.send_modify(|p| {
             *p = PullProgress {
                 layers: (layer_names.len() - missing_layers.len(), layer_names.len()),

@@ -58,7 +58,7 @@ fn each_change_of_a_resting_part_is_noticed() {
             source,
             &directory.path().join("scratch"),
             changed_since,
-            1 << 20,
+            |bytes| bytes <= 1 << 20,
             writers,
         )
         .unwrap();
@@ -93,8 +93,16 @@ mod as_root {
             assert!(files == expected && inodes[0] == inodes[1]);
             snapshot.verify().unwrap();
         };
-        let take =
-            || DirectorySnapshot::take(source, &scratch, changed_since, 1 << 20, &fixture.writers).unwrap();
+        let take = || {
+            DirectorySnapshot::take(
+                source,
+                &scratch,
+                changed_since,
+                |bytes| bytes <= 1 << 20,
+                &fixture.writers,
+            )
+            .unwrap()
+        };
         assert_shows(&take(), describe_tree(source));
         assert!(!scratch.exists());
 

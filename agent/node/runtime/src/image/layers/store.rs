@@ -130,7 +130,7 @@ pub(crate) struct UnpackedLayer {
 /// The unpacked layers of all images.
 #[derive(Debug)]
 pub(crate) struct LayerStore {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     helper_program: PathBuf,
     pin_counts: Mutex<HashMap<String, usize>>,
     locks: NamedLocks,
