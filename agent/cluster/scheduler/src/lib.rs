@@ -30,6 +30,7 @@ mod spare_capacity;
 mod tests;
 
 pub use admission::{AdmissionFailure, check_admission, pod_requests};
+pub use cache::volumes::{CLAIM_DELETION_ANNOTATION, CLAIM_DELETION_POSTPONED};
 pub use metrics::SchedulerMetrics;
 #[doc(hidden)]
 pub use simulation::{PodBinding, SimulatedScheduler};

@@ -14,6 +14,7 @@
 mod automatic_recovery;
 pub(crate) mod copies;
 mod local_path;
+mod pending_deletion;
 mod protection;
 mod transfer_requests;
 mod transfers;
@@ -26,15 +27,15 @@ use k8s_openapi::{
     api::core::v1::{
         Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference, PersistentVolume,
         PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeSpec, PersistentVolumeStatus,
-        Pod, VolumeNodeAffinity,
+        VolumeNodeAffinity,
     },
     api::storage::v1::StorageClass,
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use resources::rules::storage::{
     LOCAL_PATH_PROVISIONER, SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_provisioner,
-    is_locally_provisioned, is_volume_reserved_for, pod_claim_names, requested_storage_bytes, selected_node,
-    storage_bytes, storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
+    is_locally_provisioned, is_volume_reserved_for, requested_storage_bytes, selected_node, storage_bytes,
+    storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
 };
 use serde_json::json;
 use volume_rules::{CLAIM_DELETED_REASON, HOSTNAME_LABEL, PROVISIONED_BY_ANNOTATION};
@@ -43,7 +44,6 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, WatchMetadata, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
-use crate::pod;
 use local_path::{COMPONENT, CONFIG_MAP_NAME, CreateLocalVolume};
 use protection::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER, add_finalizer, remove_finalizer};
 
@@ -61,7 +61,8 @@ pub(crate) static PERSISTENT_VOLUME_CLAIM_CONTROLLER: Controller = Controller {
     watches: &[
         &Watch(all_claims::<PersistentVolume>),
         &Watch(all_claims::<StorageClass>),
-        &Watch(claims_of_ended_pod),
+        &Watch(pending_deletion::deleted_claims_of_pod),
+        &Watch(pending_deletion::claims_of_deleted_namespace),
         &Watch(claims_of_deleted_node),
         &WatchMetadata { group: "", kind: "ConfigMap", map: claims_of_local_path_config },
     ],
@@ -85,17 +86,6 @@ fn claims_of_local_path_config(change: &ObjectChange<'_, ObjectMeta>) -> Vec<Obj
     if change.object.name.as_deref() == Some(CONFIG_MAP_NAME) { all_claims(change) } else { Vec::new() }
 }
 
-/// Returns the claims that a pod no longer uses.
-fn claims_of_ended_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    let has_ended =
-        |p: &&Pod| change.is_deleted || pod::is_pod_finished(p) || p.metadata.deletion_timestamp.is_some();
-    let claims = |p| {
-        let namespace = change.object.metadata.namespace.as_deref().unwrap_or_default();
-        pod_claim_names(p).map(move |claim| ObjectName::new(namespace, claim))
-    };
-    change.versions().filter(has_ended).flat_map(claims).collect()
-}
-
 /// Returns the claims whose volumes were to be created on a deleted node. They need a different node.
 fn claims_of_deleted_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
     let claims = change.cluster.persistent_volume_claims.all().filter(|_| change.is_deleted);
@@ -116,9 +106,10 @@ fn reconcile_claim(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
     let Some(claim) = cx.cluster.persistent_volume_claims.get(namespace, name) else {
         return ReconcileOutcome::default();
     };
-    let writes = if claim.metadata.deletion_timestamp.is_some() {
-        protection::unprotect_claim(claim, cx.cluster)
-    } else if let Some(write) = add_finalizer(claim, PVC_PROTECTION_FINALIZER) {
+    if claim.metadata.deletion_timestamp.is_some() {
+        return pending_deletion::reconcile_deleted_claim(claim, cx);
+    }
+    let writes = if let Some(write) = add_finalizer(claim, PVC_PROTECTION_FINALIZER) {
         vec![write]
     } else if let Some(volume) = bound_volume_name(claim) {
         sync_bound_claim(claim, volume, cx)

@@ -22,6 +22,11 @@ use resources::rules::storage::{
 use crate::cache::objects::{NamespacedName, ObjectCache};
 use crate::rules::pod_volumes::{PodVolumes, UnboundClaim, VolumePlan};
 
+/// The controllers record in this annotation why a deleted claim still exists.
+pub const CLAIM_DELETION_ANNOTATION: &str = "bramble.io/deletion";
+/// The cluster has stopped the pod of the deleted claim, so a replacement may use the claim.
+pub const CLAIM_DELETION_POSTPONED: &str = "postponed";
+
 /// Why a pod has to wait for its volumes. The texts are upstream's.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PodVolumesError {
@@ -171,7 +176,11 @@ impl VolumeCache {
             if is_claim_of_ephemeral_volume(pod, name) {
                 check_claim_belongs_to_pod(&claim, pod)?;
             }
-            if claim.metadata.deletion_timestamp.is_some() {
+            let deletion =
+                claim.metadata.annotations.as_ref().and_then(|map| map.get(CLAIM_DELETION_ANNOTATION));
+            if claim.metadata.deletion_timestamp.is_some()
+                && deletion.is_none_or(|state| state != CLAIM_DELETION_POSTPONED)
+            {
                 return Err(PodVolumesError::ClaimBeingDeleted(name.to_owned()));
             }
             let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();

@@ -16,7 +16,7 @@ use crate::testing::{SimulatedApi, run_reconcile, test_config};
 
 /// Reconciles all claims and volumes until nothing changes. Returns the node and the name of each volume
 /// whose data was deleted.
-fn settle_volumes(sim: &mut SimulatedApi) -> Vec<String> {
+pub(super) fn settle_volumes(sim: &mut SimulatedApi) -> Vec<String> {
     let mut deleted_data = Vec::new();
     for _ in 0..20 {
         let claims = sim
@@ -58,7 +58,7 @@ fn cluster_with_local_path_class() -> SimulatedApi {
     sim
 }
 
-fn add_claim(sim: &mut SimulatedApi, name: &str, class: &str, size: &str) {
+pub(super) fn add_claim(sim: &mut SimulatedApi, name: &str, class: &str, size: &str) {
     sim.add::<PersistentVolumeClaim>(json!({"metadata": {"name": name, "namespace": "d", "finalizers": ["kubernetes.io/pvc-protection"]}, "spec": {
         "storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}}));
 }
