@@ -1,5 +1,5 @@
-//! The current agent boots from the disks of nodes that an older agent has written. The scripts `record` and
-//! `record-volumes` in `tests/compatibility/fixtures/node` create these fixtures.
+//! The current agent boots from the disks of nodes that an older agent has written. The scripts in
+//! `tests/compatibility/fixtures/node` create these fixtures.
 
 use std::time::Instant;
 
@@ -10,6 +10,8 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, P
 use kube_core::ResourceExt;
 use serde_json::Value;
 use tests::TestCluster;
+
+use crate::lan_server::{LanServer, lan_address};
 
 /// The claims of `record-volumes`. Each has a Deployment of the same name.
 const CLAIMS: [&str; 2] = ["moved", "unmoved"];
@@ -34,9 +36,43 @@ fn volumes_of_f4480a1e_are_used_and_recovered_from_their_copies() {
     check_recovery_from_old_copies(&boot_fixture("old-volumes", "f4480a1e-volumes", 1));
 }
 
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
+fn volumes_of_a33e4d3e_continue_their_histories() {
+    check_volumes_are_used_and_copied(&boot_fixture("copy-a33e4d3e", "a33e4d3e-volumes", 2));
+    check_recovery_from_old_copies(&boot_fixture("copy-a33e4d3e", "a33e4d3e-volumes", 1));
+}
+
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
+fn nightly_backup_of_a33e4d3e_is_restored_with_its_recovery_key() {
+    let cluster = &start_fixture_nodes("old-backups", "a33e4d3e-backups", 1);
+    let nas = format!("{}:8000", lan_address(cluster));
+    let _server =
+        LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
+    cluster.wait_for_agent_without_role(1);
+    for name in ["empty.image.tar", "recovery-key.txt"] {
+        std::fs::copy(cluster.host_directory().join(name), cluster.working_dir_on_host(1).join(name))
+            .expect("a fixture");
+    }
+    cluster.run(1, "kube-config load empty.image.tar && kube-config auto-backup restore recovery-key.txt");
+    check_recorded_files(cluster, "saved", "deployment/saved");
+    assert_eq!(
+        cluster.run(1, "kubectl get secret password -o jsonpath={.data.value} | base64 -d"),
+        "recorded"
+    );
+}
+
+fn boot_fixture(name: &str, fixture: &str, nodes: usize) -> TestCluster {
+    let cluster = start_fixture_nodes(name, fixture, nodes);
+    // The administrator's certificate in the fixture expires after a year.
+    cluster.wait_for_success(1, "kube-config kubeconfig");
+    cluster
+}
+
 /// Starts the first `nodes` nodes of a fixture. The registry of the cluster lacks the fixture's images, so the nodes
 /// cannot pull them again. The agent must not set the machine's clock to a time from the fixture.
-fn boot_fixture(name: &str, fixture: &str, nodes: usize) -> TestCluster {
+fn start_fixture_nodes(name: &str, fixture: &str, nodes: usize) -> TestCluster {
     let cluster = TestCluster::not_started(name);
     let output = cluster.run_on_host(&format!(
         "mkdir -p {directory} &&
@@ -49,8 +85,6 @@ fn boot_fixture(name: &str, fixture: &str, nodes: usize) -> TestCluster {
         agent = tests::agent_path().display()
     ));
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
-    // The administrator's certificate in the fixture expires after a year.
-    cluster.wait_for_success(1, "kube-config kubeconfig");
     cluster
 }
 
