@@ -3,6 +3,7 @@
 mod agent_restart;
 mod csi;
 mod devices;
+mod disk_space;
 mod huge_pages;
 mod images;
 mod pressure;

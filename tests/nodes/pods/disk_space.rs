@@ -1,0 +1,115 @@
+//! What a node with a small disk gives up when something needs room.
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::json;
+use tests::TestCluster;
+use tests::image_archive::{create_image_archive, create_layer};
+use tests::pods::{apply_manifest, assert_container_kept_running};
+
+use super::volume_copies::pod_spec;
+use crate::lan_server::{LanServer, lan_address};
+
+/// Thousandths of the disk, just below what pulls, pushes and restores leave free.
+const BELOW_RESERVE: u32 = 150;
+const BELOW_HARD_THRESHOLD: u32 = 90;
+/// Oldest first. The first volume is on another file system, and the others are named after what erases them.
+const DELETED_VOLUMES: [&str; 7] = ["other-disk", "push", "load", "pull", "restore", "eviction", "newest"];
+
+/// Starts a pod with a volume that has the file `NAME.data`.
+fn start_pod_with_volume(cluster: &TestCluster, name: &str, class: &str, mebibytes: u32) {
+    let mut spec = pod_spec(&json!(["sleep", "9999"]), 1);
+    spec["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!(name);
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
+            "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "40Mi"}}}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}]});
+    apply_manifest(cluster, &objects.to_string());
+    cluster.wait_for_ready_pod(name);
+    cluster.run(
+        1,
+        &format!("kubectl exec {name} -- dd if=/dev/urandom of=/data/{name}.data bs=1M count={mebibytes}"),
+    );
+}
+
+fn fill_disk(cluster: &TestCluster, free_thousandths: u32) {
+    let bytes = format!("$(($(stat -fc '(%a - %b * {free_thousandths} / 1000) * %S' /var)))");
+    cluster.run(1, &format!("rm -f /var/filler && sync -f /var && fallocate -l {bytes} /var/filler"));
+}
+
+/// Each image takes the name of the previous image, which the node may then remove.
+fn load_image(cluster: &TestCluster, mebibytes: usize) {
+    let layer = create_layer(&[("file", 0o644, &vec![1; mebibytes << 20])]);
+    let path = cluster.host_directory().join("image.tar");
+    std::fs::write(&path, create_image_archive("filler:1", &layer, &json!({}))).expect("a file");
+    let (name, path) = (cluster.cluster_name(), path.display());
+    let script = "cat >/tmp/image.tar && kube-config load /tmp/image.tar";
+    let output = cluster.run_on_host(&format!("hack/node --name {name} 1 sh -c '{script}' <{path}"));
+    assert_eq!(output.code, 0, "{output:?}");
+}
+
+/// Returns the HTTP status.
+fn push_blob(cluster: &TestCluster, mebibytes: u32) -> String {
+    cluster.run(1, &format!(
+        "truncate -s {mebibytes}M /tmp/blob && curl -s -o /dev/null -w '%{{http_code}}' --data-binary @/tmp/blob \
+         -u token:$(kubectl -n kube-system create token registry-push) \
+         http://127.0.0.1:5000/v2/app/blobs/uploads/?digest=sha256:$(sha256sum </tmp/blob | cut -c1-64)"
+    ))
+}
+
+fn list_erased_volumes(cluster: &TestCluster) -> Vec<&'static str> {
+    let files = cluster.try_run(1, "find /var/lib/bramble/volumes /var/ssd -name '*.data'").stdout;
+    DELETED_VOLUMES.into_iter().filter(|name| !files.contains(&format!("/{name}.data"))).collect()
+}
+
+#[test]
+fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
+    let cluster = &TestCluster::start("disk-space", "--nodes 1 --disk 512M");
+    let nas = format!("{}:8000", lan_address(cluster));
+    let _server =
+        LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
+    cluster.run(1, "kube-config enable-addon registry && mkdir /var/ssd && mount -t tmpfs ssd /var/ssd");
+    let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "ssd"},
+        "parameters": {"nodePath": "/var/ssd"}, "provisioner": "rancher.io/local-path"});
+    apply_manifest(cluster, &class.to_string());
+    for name in DELETED_VOLUMES {
+        start_pod_with_volume(cluster, name, if name == "other-disk" { "ssd" } else { "local-path" }, 16);
+        cluster.run(1, &format!("kubectl delete pod,pvc {name}"));
+        cluster.api::<PersistentVolume>().wait_for_list("the volume is deleted", <[_]>::is_empty);
+    }
+    start_pod_with_volume(cluster, "saved", "local-path", 8);
+    cluster.run(1, &format!("kube-config auto-backup enable rest:http://{nas}/ --at $(date -d -1hour +%R)"));
+    load_image(cluster, 16);
+    load_image(cluster, 0);
+    let has_unused_image = || !cluster.run(1, "find /var/lib/bramble/layers -name file -size 16M").is_empty();
+
+    fill_disk(cluster, BELOW_RESERVE);
+    assert_eq!(push_blob(cluster, 120), "413");
+    assert!(has_unused_image());
+    assert_eq!(push_blob(cluster, 8), "201");
+    assert!(!has_unused_image());
+    assert_eq!(list_erased_volumes(cluster), [""; 0]);
+
+    fill_disk(cluster, BELOW_RESERVE);
+    assert_eq!(push_blob(cluster, 9), "201");
+    assert_eq!(list_erased_volumes(cluster), ["push"]);
+
+    fill_disk(cluster, BELOW_RESERVE);
+    load_image(cluster, 4);
+    assert_eq!(list_erased_volumes(cluster), ["push", "load"]);
+
+    fill_disk(cluster, BELOW_RESERVE);
+    cluster.run(1, "kubectl run web --image=hypriot/rpi-nano-httpd");
+    let pod = cluster.wait_for_ready_pod("web");
+    assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull"]);
+
+    fill_disk(cluster, BELOW_RESERVE);
+    cluster.run(1, "kubectl delete pod saved && kube-config volume restore saved --at $(date +%F)");
+    assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull", "restore"]);
+
+    fill_disk(cluster, BELOW_HARD_THRESHOLD);
+    cluster
+        .wait_until("a volume is erased", |cluster| (list_erased_volumes(cluster).len() > 4).then_some(()));
+    cluster.wait_for_fault(1, "pressure", "");
+    assert_container_kept_running(cluster, 1, &pod);
+    assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull", "restore", "eviction"]);
+}
