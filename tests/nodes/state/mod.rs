@@ -7,4 +7,5 @@ mod damaged_state;
 mod old_node;
 mod revoked_node;
 mod security;
+mod slips;
 mod store_space;

@@ -70,7 +70,7 @@ fn x86_new_card_restores_the_backups_on_a_usb_disk() -> Result<()> {
 
 /// Only the disk tells that the node has left its cluster, and therefore reads a changed `bramble.toml`.
 fn check_settings_can_be_corrected(guest: &mut Guest) -> Result<()> {
-    guest.run_successfully("kube-config disable-node", 3 * MINUTE)?;
+    guest.run_successfully("kube-config disable-node --yes", 3 * MINUTE)?;
     guest.shut_down()?;
     guest.card.write_boot_file("bramble.toml", b"hostname = \"corrected\"\n")?;
     guest.power_on()?;

@@ -133,6 +133,9 @@ pub struct AgentInfo {
     pub leader: Option<String>,
     /// The names of the Raft voters.
     pub voters: Vec<String>,
+    /// Whether the cluster would end if this node left.
+    #[serde(default)]
+    pub is_last_node: bool,
     /// The first of `faults` that is not a warning.
     pub problem: Option<String>,
     /// Why the node or its cluster does not work, or soon will not. Older agents do not send it.

@@ -18,8 +18,8 @@ use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::{
-    addons, addresses, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info,
-    install, notify, services, support_bundle, uninstall, upgrade, volume,
+    addons, addresses, backup, check, completion, data_disk, disable_node, first_boot, hardware, healthy,
+    image, info, install, notify, services, support_bundle, uninstall, upgrade, volume,
 };
 use crate::node_host::NodeHost;
 use crate::output::json::{self, CollectedOutput, print_json};
@@ -281,7 +281,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::Install { undo: true, .. } => install::undo_install()?,
         KubeConfigCommand::Install { configure: true, .. } => install::configure_system().await,
         KubeConfigCommand::Install { .. } => install::run().await?,
-        KubeConfigCommand::Uninstall { purge } => uninstall::run(*purge)?,
+        KubeConfigCommand::Uninstall { purge } => uninstall::run(*purge, socket, confirmation).await?,
         KubeConfigCommand::EnableMaster {
             address,
             from_copy,
@@ -312,12 +312,9 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             print_line(result.map_err(|error| suggest_check(error, Some(master)))?);
         }
         KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout, move_volumes } => {
-            if *move_volumes || !force {
-                volume::offer_to_move_own_volumes(socket, *move_volumes, json).await?;
-            }
             let (force, skip_drain, drain_timeout) = (*force, *skip_drain, *drain_timeout);
             let request = DisableNodeRequest { force, skip_drain, drain_timeout };
-            print_line(post_to_agent(socket, &request).await?);
+            print_line(disable_node::run(&request, *move_volumes, socket, json, confirmation).await?);
         }
         KubeConfigCommand::Load { archives } => {
             for archive in archives {

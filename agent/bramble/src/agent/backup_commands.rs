@@ -18,7 +18,6 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
 use bramble_control_plane::recovery::local_state::LocalStateReader;
 use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
-use bramble_control_plane::recovery::state_copies::StateCopy;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
 use local_volumes::VolumeDirectories;
@@ -88,19 +87,11 @@ impl NodeAgent {
     }
 
     /// The caller holds `change_lock`.
-    fn local_state(&self) -> LocalStateReader<'_> {
+    pub(super) fn local_state(&self) -> LocalStateReader<'_> {
         LocalStateReader {
             files: &self.files,
             running: self.running_node().map(|node| node.state_fetcher.clone()),
         }
-    }
-
-    pub(super) async fn keep_newest_state(
-        &self,
-        state: &NodeMembershipState,
-        progress: &ProgressReporter,
-    ) -> Option<StateCopy> {
-        self.local_state().keep_newest_state(state, &self.config.state_copies, progress).await
     }
 
     /// Executes `kube-config auto-backup restore`.

@@ -40,6 +40,7 @@ impl NodeAgent {
             addresses: Vec::new(),
             leader: None,
             voters: Vec::new(),
+            is_last_node: state.iter().flatten().any(|state| self.is_last_node(state)),
             problem: None,
             faults: None,
             state_copy_age: newest_copy.map(|copy| copy.age().as_secs()),

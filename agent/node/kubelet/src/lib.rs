@@ -49,7 +49,7 @@ pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
 pub use node::status::NodeRegistration;
 pub use pod::logs::LogDirectories;
-pub use pod::recovery::stop_container;
+pub use pod::recovery::remove_all_containers;
 pub use pod::security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
 pub use pod::source::is_static_pod_uid;
 pub use server::ClientUser;

@@ -140,6 +140,24 @@ fn purge_keeps_a_node_that_was_installed_without_the_package() {
 }
 
 #[test]
+fn only_purge_deletes_the_last_state_of_a_cluster() {
+    for backup in ["ended-clusters/a.tar.gz", "copies/a.tar.gz"] {
+        let root = tempfile::tempdir().unwrap();
+        let state = root.path().join("var/lib/bramble");
+        let files = [backup, "manifests/app.yaml", "registry/blob", "volume-records/record", "layers/layer"]
+            .map(|name| state.join(name));
+        for file in &files {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        run_postrm(root.path(), "remove");
+        assert_eq!(files.map(|file| file.exists()), [true, true, true, true, false]);
+        run_postrm(root.path(), "purge");
+        assert!(!state.exists());
+    }
+}
+
+#[test]
 fn removal_keeps_static_pods_but_no_empty_directory() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("etc/bramble/static-pods/web.yaml");

@@ -6,6 +6,7 @@ pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod completion;
 pub(crate) mod data_disk;
+pub(crate) mod disable_node;
 pub(crate) mod first_boot;
 pub(crate) mod hardware;
 pub(crate) mod healthy;

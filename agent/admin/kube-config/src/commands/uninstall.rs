@@ -10,14 +10,17 @@ use std::process::Command;
 use agent_socket::command_as_root;
 use anyhow::{Context, Result, bail};
 
+use crate::agent_request::request_agent_info;
+use crate::commands::disable_node;
 use crate::host::agent_settings::AgentSettings;
 use crate::host::systemd_service;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 
 const PRERM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/prerm");
 const POSTRM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/postrm");
 
 /// Removes the node. `purge` also deletes the configuration and the volumes of pods.
-pub(crate) fn run(purge: bool) -> Result<()> {
+pub(crate) async fn run(purge: bool, socket: &Path, confirmation: Confirmation) -> Result<()> {
     systemd_service::require_no_packaged_agent(Path::new("/"))?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let kube_config = command_as_root("kube-config");
@@ -32,6 +35,17 @@ pub(crate) fn run(purge: bool) -> Result<()> {
              end the agent with Ctrl+C, then type this again",
             command_as_root("bramble")
         );
+    }
+    if confirmation == Confirmation::Ask {
+        let info = request_agent_info(socket).await.ok();
+        let membership = disable_node::describe_loss(info.as_ref()).filter(|_| settings.is_node_in_cluster());
+        let files = if purge {
+            "The removal erases /etc/bramble and /var/lib/bramble, with all volumes and each saved state of a cluster. \
+             Only a backup on another disk can bring them back."
+        } else {
+            "The removal deletes the images of this node, also those that you have loaded. Volumes stay."
+        };
+        confirm_destruction(confirmation, &Vec::from_iter(membership.into_iter().chain([files])).join("\n"))?;
     }
     run_script(PRERM_SCRIPT, "remove", &program)?;
     systemd_service::remove_service()?;

@@ -3,6 +3,7 @@
 pub mod backup_verification;
 pub mod cluster_restore;
 pub mod damaged_replica;
+pub mod ended_cluster;
 pub mod incarnation;
 pub mod local_state;
 pub mod lost_storage_keys;

@@ -2,6 +2,7 @@
 //! no longer has.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
 use crate::pod::cleanup;
 use crate::pod::files::PodDir;
+use crate::pod::logs::LogDirectories;
 use crate::pod::source::{is_static_pod, is_static_pod_uid};
 use crate::pod::status::to_api_user;
 use crate::state_machine::pod_settings::namespaced_name;
@@ -279,8 +281,25 @@ async fn remove_orphaned_pod(node: &LocalNode, uid: &str, containers: Vec<Runtim
     cleanup::remove_pod_data(node, uid, &dir).await;
 }
 
+/// Stops and removes all containers and their logs, after the node has left its cluster.
+pub async fn remove_all_containers(runtime: &dyn ContainerRuntime, state_dir: &Path) {
+    let containers = runtime.list_containers().await;
+    let removals = containers.iter().map(|container| async {
+        if container.exit.is_none() {
+            stop_container(runtime, container).await;
+        }
+        if let Err(error) = runtime.remove_container(&container.id).await {
+            tracing::warn!(container = %container.id, %error, "cannot remove container");
+        }
+    });
+    futures::future::join_all(removals).await;
+    if let Err(error) = LogDirectories::default().remove_all_logs(state_dir) {
+        tracing::warn!(%error, "cannot remove container logs");
+    }
+}
+
 /// Sends the image's stop signal, and SIGKILL after the pod's grace period.
-pub async fn stop_container(runtime: &dyn ContainerRuntime, container: &RuntimeContainer) {
+pub(crate) async fn stop_container(runtime: &dyn ContainerRuntime, container: &RuntimeContainer) {
     stop_container_within(runtime, container, Duration::MAX).await;
 }
 
