@@ -22,6 +22,7 @@ use crate::commands::{
     image, info, install, notify, services, support_bundle, uninstall, upgrade, volume,
 };
 use crate::node_host::NodeHost;
+use crate::output::confirmation::Confirmation;
 use crate::output::json::{self, CollectedOutput, print_json};
 
 /// Make this machine a node of a Bramble cluster.
@@ -34,6 +35,9 @@ struct Cli {
     /// Print the result as one JSON document.
     #[arg(long, global = true)]
     json: bool,
+    /// Do not ask before something is deleted or replaced.
+    #[arg(long, global = true)]
+    yes: bool,
     #[command(subcommand)]
     command: KubeConfigCommand,
 }
@@ -277,6 +281,7 @@ fn run(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
 
 async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
     let (socket, json) = (&cli.socket, cli.json);
+    let confirmation = Confirmation::detect(cli.yes);
     match &cli.command {
         KubeConfigCommand::Install { undo: true, .. } => install::undo_install()?,
         KubeConfigCommand::Install { configure: true, .. } => install::configure_system().await,
@@ -360,7 +365,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             run_key_command(socket, KeyCommand::RotateCa { finish: *finish }).await?;
         }
         KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json, confirmation).await?,
-        KubeConfigCommand::DataDisk(args) => data_disk::run(args, socket, json).await?,
+        KubeConfigCommand::DataDisk(args) => data_disk::run(args, socket, json, confirmation).await?,
         KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
         KubeConfigCommand::Hardware(args) => hardware::run(args, json)?,
         KubeConfigCommand::Healthy { wait, exclude } => {

@@ -34,6 +34,7 @@ macro_rules! eprintln {
 }
 
 // These modules use the macros above.
+pub(crate) mod confirmation;
 pub(crate) mod json;
 pub(crate) mod progress_printer;
 pub(crate) mod table;

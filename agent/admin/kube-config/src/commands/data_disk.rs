@@ -1,13 +1,12 @@
 //! `kube-config data-disk`: moves the node's data to a disk of its own, or back.
 
 use std::error::Error;
-use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_socket::{AgentRequestError, ReleaseDataRequest, call_agent};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use data_disk::{
     DataDirectory, DataLocation, DataMove, DiskContent, DiskState, ErasePermission, MoveEnvironment,
@@ -22,6 +21,7 @@ use crate::agent_request::{read_data_wait_reason, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
 use crate::host::loaded_images;
 use crate::host::systemd_service::{has_systemd, is_service_installed, run_systemctl};
+use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_with_word};
 use crate::output::json::print_json;
 
 const DROP_IN_FILE: &str = "/etc/systemd/system/bramble.service.d/data-disk.conf";
@@ -42,18 +42,19 @@ pub(crate) struct DataDiskArgs {
     /// Give up a disk that is lost, and start without its data.
     #[arg(long, conflicts_with_all = ["device", "undo"])]
     forget: bool,
-    /// Do not ask for confirmation.
-    #[arg(long)]
-    yes: bool,
 }
 
-pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run(
+    args: &DataDiskArgs,
+    socket: &Path,
+    json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
     let environment = read_environment(socket)?;
     if args.device.is_none() && !args.undo && !args.forget {
         return print_location(&environment.directory, socket, json);
     }
-    let can_ask = !args.yes && !json && io::stdin().is_terminal();
-    let permission = match (args.erase, can_ask) {
+    let permission = match (args.erase, confirmation == Confirmation::Ask) {
         (true, _) => ErasePermission::Everything,
         (false, true) => ErasePermission::OtherData,
         (false, false) => ErasePermission::Nothing,
@@ -70,11 +71,7 @@ pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Resul
     {
         bail!("the node would not find its data disk after a reboot, because {}", error.with_remedy());
     }
-    println!("{}", describe_move(&data_move));
-    if !args.yes {
-        ensure!(can_ask, "nothing was changed: add --yes to continue without a terminal");
-        confirm(&data_move)?;
-    }
+    confirm_move(&data_move, confirmation)?;
     execute_move(data_move, socket).await
 }
 
@@ -179,14 +176,19 @@ fn describe_move(data_move: &DataMove) -> String {
     lines.join("\n")
 }
 
-fn confirm(data_move: &DataMove) -> Result<()> {
+fn confirm_move(data_move: &DataMove, confirmation: Confirmation) -> Result<()> {
+    let description = describe_move(data_move);
+    if confirmation != Confirmation::Ask {
+        println!("{description}");
+    }
+    if confirmation == Confirmation::NoTerminal {
+        bail!("nothing was changed: add --yes to continue without a terminal");
+    }
     let has_content = data_move.target.as_ref().is_some_and(|(_, content)| *content != DiskContent::Nothing);
-    let word = if data_move.kind == MoveKind::Format && has_content { "erase" } else { "yes" };
-    eprint!("Type {word} to continue: ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).context("cannot read the answer")?;
-    ensure!(answer.trim().eq_ignore_ascii_case(word), "nothing was changed");
-    Ok(())
+    if data_move.kind == MoveKind::Format && has_content {
+        return confirm_with_word(confirmation, &description, "erase");
+    }
+    confirm_destruction(confirmation, &description)
 }
 
 pub(crate) async fn execute_move(data_move: DataMove, socket: &Path) -> Result<()> {
