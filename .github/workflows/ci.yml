@@ -16,6 +16,7 @@ jobs:
     container:
       # hack/setup installs Debian's packages. All workflows name the same image, so a release has the compilers that were
       # tested: this one for amd64, and that of image-builder/toolchain/rust.toml for ARM.
+      # hack/check reads the version from the next line, and fails at a warning only with this version.
       image: rust:1.95.0-bookworm
       # The tests create namespaces, mounts and cgroups.
       options: --privileged --cgroupns=host --init

@@ -25,19 +25,28 @@ build_agent() {
   local profile=$1 source_ids
   source_ids=$(agent_source_ids || true)
   if has_built_tests "$profile"; then
-    RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo_build "$profile" "${WITH_FEATURES_OF_TESTS[@]}" --bin bramble
+    (use_clippy_driver && cargo_build "$profile" "${WITH_FEATURES_OF_TESTS[@]}" --bin bramble)
   else
     cargo_build "$profile" -p bramble
   fi
   record_agent_sources "$profile" "$source_ids"
 }
 
-# Builds all programs and tests. Clippy's driver reports lints and also produces programs, so one build is enough.
+# Builds all programs and tests, with Clippy's lints.
 build_workspace() {
-  local source_ids progress_options=(--tests --deny-warnings)
+  local source_ids status=0 progress_options=(--tests)
   source_ids=$(agent_source_ids || true)
-  export RUSTC_WORKSPACE_WRAPPER=clippy-driver
-  cargo_build dev --workspace --all-targets
+  has_rust_tool clippy-driver || note "Clippy is missing, so its lints are not checked: rustup component add clippy"
+  use_clippy_driver
+  if is_rust_of_ci; then
+    progress_options+=(--deny-warnings)
+  else
+    note "warnings are errors only with Rust $(ci_rust_version), which CI uses"
+  fi
+  cargo_build dev --workspace --all-targets || status=$?
+  # A build that fails has usually compiled the dependencies, which later builds can use.
+  if [ -d "$(target_dir dev)" ]; then touch "$(tests_marker dev)"; fi
+  [ "$status" = 0 ] || return "$status"
   record_agent_sources dev "$source_ids"
   run_cargo nextest list --workspace --locked --list-type binaries-only --message-format json \
     2>"$TEST_BINARIES.log" >"$TEST_BINARIES" || die "the tests cannot be listed" "$(cat "$TEST_BINARIES.log")"

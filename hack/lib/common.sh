@@ -103,7 +103,27 @@ target_dir() {
 
 # has_built_tests PROFILE: succeeds if hack/check has built the workspace. Later builds then have to use its compiler and its
 # features, or cargo compiles everything a second time.
-has_built_tests() { compgen -G "$(target_dir "$1")/deps/libtests-*.rlib" >/dev/null; }
+has_built_tests() { [ -e "$(tests_marker "$1")" ]; }
+
+# tests_marker PROFILE: prints the path of the file that records such a build. `cargo clean` deletes it with the build.
+tests_marker() { echo "$(target_dir "$1")/built-with-tests"; }
+
+# Prints the version of Rust that CI uses. A file rust-toolchain.toml would make rustup download that version.
+ci_rust_version() { sed -n 's/^ *image: rust:\([0-9.]*\)-.*/\1/p' "$REPO/.github/workflows/ci.yml"; }
+
+# Each version of Rust has other lints, and the code can only be free of the warnings that CI sees.
+is_rust_of_ci() { [[ $(cd "$REPO" && run_with_rust rustc --version) == "rustc $(ci_rust_version)"[\ -]* ]]; }
+
+# has_rust_tool PROGRAM: runs the program, because rustup also has a link for a component that is not installed.
+has_rust_tool() { (cd "$REPO" && run_with_rust "$1" --version) >/dev/null 2>&1; }
+
+# Makes cargo compile as hack/check does. Clippy's driver reports lints and also produces programs, so one build is enough.
+use_clippy_driver() {
+  has_rust_tool clippy-driver || return 0
+  export RUSTC_WORKSPACE_WRAPPER=clippy-driver
+  # Some new lints are errors by default.
+  is_rust_of_ci || export CLIPPY_ARGS=--cap-lints=warn
+}
 
 # Arguments of `cargo build`. Cargo only enables the features of dev-dependencies if it builds a test, so they name a small one.
 WITH_FEATURES_OF_TESTS=(--workspace --test boards)
@@ -111,7 +131,7 @@ WITH_FEATURES_OF_TESTS=(--workspace --test boards)
 # build_host_program NAME: builds a program of the workspace for this machine, with the profile `dev`.
 build_host_program() {
   if has_built_tests dev; then
-    RUSTC_WORKSPACE_WRAPPER=clippy-driver run_cargo build -q --locked "${WITH_FEATURES_OF_TESTS[@]}" --bin "$1"
+    (use_clippy_driver && run_cargo build -q --locked "${WITH_FEATURES_OF_TESTS[@]}" --bin "$1")
   else
     run_cargo build -q --locked --workspace --bin "$1"
   fi
