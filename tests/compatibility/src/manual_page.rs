@@ -44,10 +44,20 @@ fn render_page(program: &Command, section: u8, other_sections: &[(&str, &str)]) 
         page += &render_part(&manual, render);
     }
     page += ".SH COMMANDS\n";
-    for command in program.get_subcommands().filter(|command| !command.is_hide_set()) {
+    page += &render_commands(program.get_name(), &program);
+    for (title, text) in other_sections {
+        page += &Roff::new().control("SH", [*title]).text([roman(*text)]).to_roff();
+    }
+    page
+}
+
+fn render_commands(parent_path: &str, parent: &Command) -> String {
+    let mut page = String::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let path = format!("{parent_path} {}", command.get_name());
         let positionals: String =
             command.get_positionals().map(|argument| format!(" {}", format_argument(argument))).collect();
-        let usage = format!("{} {}{positionals}", program.get_name(), command.get_name());
+        let usage = format!("{path}{positionals}");
         // Without arguments, this macro takes the next line as the heading.
         page += &Roff::new().control("SS", []).text([roman(usage)]).to_roff();
         let manual = Man::new(command.clone().mut_args(|argument| {
@@ -61,9 +71,12 @@ fn render_page(program: &Command, section: u8, other_sections: &[(&str, &str)]) 
                 page += text;
             }
         }
-    }
-    for (title, text) in other_sections {
-        page += &Roff::new().control("SH", [*title]).text([roman(*text)]).to_roff();
+        if command.has_subcommands() {
+            page += &render_commands(&path, command);
+        } else if let Some(examples) = command.get_after_help() {
+            let text = Roff::new().text([roman(examples.to_string())]).to_roff();
+            page += &format!(".PP\n.nf\n{text}.fi\n");
+        }
     }
     page
 }

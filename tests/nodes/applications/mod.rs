@@ -1,6 +1,7 @@
 //! What the cluster installs: add-ons, manifests and Helm charts, and how the status page shows it.
 
 mod addons;
+mod confirmations;
 mod helm_charts;
 mod manifests;
 pub mod notifications;

@@ -15,6 +15,23 @@ pub enum AddonRequest {
     Disable { names: Vec<String> },
 }
 
+/// Asks what [`AddonRequest::Disable`] would delete.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AddonLossQuery {
+    pub names: Vec<String>,
+}
+
+/// The claims and the user's objects that are deleted with add-ons.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AddonLosses {
+    /// Kinds and names, as in `Middleware default/login`. Claims come first.
+    Objects(Vec<String>),
+    Unknown {
+        reason: String,
+    },
+}
+
 /// An add-on and its state in the cluster. `kube-config addons --json` prints these.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -25,7 +25,7 @@ mod service_messages;
 mod sudo_command;
 mod volume_messages;
 
-pub use addon_messages::{AddonInfo, AddonQuery, AddonRequest, AddonWorkload};
+pub use addon_messages::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, AddonRequest, AddonWorkload};
 pub use address_messages::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 pub use agent_defaults::{
     AGENT_CONFIG_FILE, AGENT_CONFIG_PATH, DEFAULT_API_PORT, DEFAULT_DATA_DIR, DEFAULT_KUBELET_PORT,

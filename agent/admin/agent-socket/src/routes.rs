@@ -31,6 +31,7 @@ macro_rules! routes {
 
 // A `String` is text for the user, unless the request describes another response.
 routes! {
+    AddonLossQuery => "/addons/losses" -> AddonLosses,
     AddonQuery => "/addons" -> Vec<AddonInfo>,
     AddonRequest => "/addons" -> (),
     AdministratorAccessRequest => "/administrator-access" -> String,

@@ -12,7 +12,7 @@ use crate::rules::recovery_key::RecoveryKeyError;
 /// The text is shown to the user.
 #[derive(Debug, thiserror::Error)]
 pub enum AutoBackupError {
-    #[error("automatic backups are off: `kube-config auto-backup enable TARGET` turns them on")]
+    #[error("nightly backups are off: `kube-config auto-backup enable TARGET` turns them on")]
     Disabled,
     #[error(
         "the target has the backups of an earlier setup. To continue them, type `kube-config auto-backup enable --key \

@@ -1,5 +1,8 @@
 //! The `kube-config` command.
 
+mod help;
+mod synonyms;
+
 use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +13,8 @@ use agent_socket::{
     JoinTokenRequest, KubeconfigRequest, command_as_root, is_in_sudo_path,
 };
 use anyhow::{Result, bail};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::error::{ContextKind, ContextValue};
+use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
 use cluster::key_command::KeyCommand;
 use cluster::pki::CLUSTER_LOCAL_NAME;
@@ -22,10 +26,10 @@ use crate::commands::{
     image, info, install, notify, services, support_bundle, uninstall, upgrade, volume,
 };
 use crate::node_host::NodeHost;
-use crate::output::confirmation::Confirmation;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::{self, CollectedOutput, print_json};
 
-/// Make this machine a node of a Bramble cluster.
+/// Set up this machine as a node of a Bramble cluster, and administer the cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kube-config", version, arg_required_else_help = true)]
 struct Cli {
@@ -33,10 +37,10 @@ struct Cli {
     #[arg(long, global = true, default_value = AGENT_SOCKET, hide = true)]
     socket: PathBuf,
     /// Print the result as one JSON document.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
     /// Do not ask before something is deleted or replaced.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Global options")]
     yes: bool,
     #[command(subcommand)]
     command: KubeConfigCommand,
@@ -64,7 +68,7 @@ enum KubeConfigCommand {
         /// This node's address, if it has several.
         #[arg(long)]
         address: Option<IpAddr>,
-        /// Continue this node's cluster, whose masters are lost, with the newest copy of its state on this node.
+        /// Continue this node's cluster, whose voters are lost, with the newest copy of its state on this node.
         #[arg(long, conflicts_with = "address")]
         from_copy: bool,
         /// Addresses of pods: an IPv4 network, and after a comma an IPv6 network for dual stack.
@@ -151,7 +155,7 @@ enum KubeConfigCommand {
     Notify(notify::NotifyArgs),
     /// Show or set up nightly, encrypted backups of the cluster and its volumes, or restore them.
     AutoBackup(backup::automatic::AutoBackupArgs),
-    /// Save the cluster's state to a file.
+    /// Save the cluster's state to a file, once. For nightly backups, use auto-backup.
     Backup(backup::BackupArgs),
     /// Make this node the first of a cluster that was saved with backup.
     Restore(backup::RestoreArgs),
@@ -171,7 +175,7 @@ enum KubeConfigCommand {
         #[arg(long)]
         finish: bool,
     },
-    /// Install the next version on this node's card and reboot.
+    /// Install a new version on this card or on the whole cluster, now or in a weekly window.
     Upgrade(upgrade::UpgradeArgs),
     /// Move this node's images, volumes and state to a USB disk, or back.
     DataDisk(data_disk::DataDiskArgs),
@@ -229,7 +233,7 @@ pub struct ControlPlaneFunctions {
 /// Runs `kube-config`; `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>, functions: ControlPlaneFunctions) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
-    let cli = match Cli::try_parse_from(&args) {
+    let cli = match parse_command_line(&args) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&args, &error),
     };
@@ -249,6 +253,26 @@ pub fn main(args: impl IntoIterator<Item = OsString>, functions: ControlPlaneFun
         (None, None) => {}
     }
     result.unwrap_or(ExitCode::FAILURE)
+}
+
+fn define_program() -> Command {
+    help::add_help(synonyms::add_aliases(Cli::command()))
+}
+
+fn parse_command_line(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let program = define_program();
+    let args = synonyms::replace_synonyms(&program, args);
+    let matches = program.try_get_matches_from(&args).map_err(|error| suggest_auto_backup(error, &args))?;
+    Cli::from_arg_matches(&matches)
+}
+
+/// Adds a hint to the error of a line such as `kube-config backup enable /dev/sda1`.
+fn suggest_auto_backup(mut error: clap::Error, args: &[OsString]) -> clap::Error {
+    let word = args.iter().skip_while(|arg| *arg != "backup").nth(1).and_then(|arg| arg.to_str());
+    if let Some(hint) = word.and_then(backup::automatic::suggest_for_verb) {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
+    }
+    error
 }
 
 fn print_error(error: &str) -> ExitCode {
@@ -295,6 +319,11 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             cluster_address,
         } => {
             install::require_memory_controller()?;
+            if *from_copy {
+                let loss = "The cluster continues with this node's copy of its state, and with this node as the only voter. \
+                            Changes that the copy lacks are lost.";
+                confirm_destruction(confirmation, loss)?;
+            }
             let request = EnableMasterRequest {
                 address: *address,
                 from_copy: *from_copy,
@@ -326,7 +355,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
                 image::load_archive(archive, socket).await?.into_iter().for_each(print_line);
             }
         }
-        KubeConfigCommand::Image(command) => image::run(command, socket, json).await?,
+        KubeConfigCommand::Image(command) => image::run(command, socket, json, confirmation).await?,
         KubeConfigCommand::Token => {
             let token = post_to_agent(socket, &JoinTokenRequest).await?;
             if json { print_json(&json!({"token": token}))? } else { print_line(token) }
@@ -344,29 +373,42 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::ClusterAddress(args) => addresses::run_cluster_address(args, socket, json).await?,
         KubeConfigCommand::AddressPool(args) => addresses::run_address_pool(args, socket, json).await?,
         KubeConfigCommand::EnableAddon { names } => addons::enable(names, socket).await?,
-        KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket).await?,
+        KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket, confirmation).await?,
         KubeConfigCommand::Addons => addons::list(json, socket).await?,
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
         KubeConfigCommand::Volume(command) => volume::run(command, socket, json).await?,
         KubeConfigCommand::Notify(args) => notify::run(args, socket, json).await?,
-        KubeConfigCommand::AutoBackup(args) => backup::automatic::run(args, socket, json).await?,
+        KubeConfigCommand::AutoBackup(args) => {
+            backup::automatic::run(args, socket, json, confirmation).await?
+        }
         KubeConfigCommand::Backup(args) => {
-            backup::run_backup(args, socket, json, functions.verify_backup).await?
+            backup::run_backup(args, socket, json, confirmation, functions.verify_backup).await?
         }
         KubeConfigCommand::Restore(args) => {
-            backup::run_restore(args, socket, json, functions.verify_backup).await?
+            backup::run_restore(args, socket, json, confirmation, functions.verify_backup).await?
         }
         KubeConfigCommand::RevokeNode { name, force } => {
+            let loss = format!(
+                "This removes {name} from the cluster, which loses the volumes on that node. All join tokens and the cards' \
+                 cluster_secret become invalid. If {name} had the cluster's keys, all kubeconfigs become invalid too."
+            );
+            confirm_destruction(confirmation, &loss)?;
             let command = KeyCommand::RevokeNode { name: name.clone(), force: *force };
             run_key_command(socket, command).await?;
         }
         KubeConfigCommand::RotateKeys => run_key_command(socket, KeyCommand::RotateKeys).await?,
         KubeConfigCommand::RotateCa { finish } => {
+            let loss = format!(
+                "Kubeconfigs of the old CA become invalid {}. A node that has been off since the CA was replaced then has \
+                 to join again.",
+                if *finish { "now" } else { "in seven days" }
+            );
+            confirm_destruction(confirmation, &loss)?;
             run_key_command(socket, KeyCommand::RotateCa { finish: *finish }).await?;
         }
         KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json, confirmation).await?,
         KubeConfigCommand::DataDisk(args) => data_disk::run(args, socket, json, confirmation).await?,
-        KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
+        KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket, confirmation).await?,
         KubeConfigCommand::Hardware(args) => hardware::run(args, json)?,
         KubeConfigCommand::Healthy { wait, exclude } => {
             healthy::wait_until_healthy(socket, *wait, exclude).await?
@@ -375,10 +417,12 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::Check(args) => {
             return check::run(args, socket, json, functions.check_manifests).await;
         }
-        KubeConfigCommand::SupportBundle(args) => support_bundle::run(args, socket, json).await?,
+        KubeConfigCommand::SupportBundle(args) => {
+            support_bundle::run(args, socket, json, confirmation).await?
+        }
         KubeConfigCommand::Completion { shell } => print!("{}", shell.script()),
         KubeConfigCommand::Complete { words } => {
-            let mut program = Cli::command();
+            let mut program = define_program();
             program.build();
             completion::suggest(&program, words).iter().for_each(|line| println!("{line}"));
         }
@@ -411,7 +455,12 @@ mod tests {
 
     use super::*;
 
+    pub(super) fn parse(line: &str) -> Result<Cli, clap::Error> {
+        parse_command_line(&shlex::split(line).unwrap().into_iter().map(OsString::from).collect::<Vec<_>>())
+    }
+
     const MANUAL_SECTIONS: &[(&str, &str)] = &[
+        ("COMMON WORDS", help::COMMON_WORDS),
         (
             "EXIT STATUS",
             "0 if the command succeeded. 1 if it failed, or if check found a problem. 2 if the command line is invalid.",
@@ -427,10 +476,10 @@ mod tests {
     fn command_line_is_documented_and_compatible() {
         configuration_docs::assert_documented(
             "`kube-config`",
-            &configuration_docs::settings_of_program(&Cli::command()),
+            &configuration_docs::settings_of_program(&define_program()),
         );
-        recorded_interfaces::assert_command_lines_are_accepted(&Cli::command());
-        manual_page::assert_current(&Cli::command(), 1, MANUAL_SECTIONS);
+        recorded_interfaces::assert_command_lines_are_accepted(&define_program());
+        manual_page::assert_current(&define_program(), 1, MANUAL_SECTIONS);
     }
 
     #[test]
@@ -438,13 +487,12 @@ mod tests {
         for line in
             ["kube-config --json info", "kube-config info --json", "kube-config upgrade --status --json"]
         {
-            assert!(Cli::try_parse_from(line.split(' ')).unwrap().json, "{line}");
+            assert!(parse(line).unwrap().json, "{line}");
         }
     }
 
     #[test]
     fn commands_of_kubernetes_on_arm_are_accepted() {
-        let parse = |line: &str| Cli::try_parse_from(line.split(' '));
         assert!(matches!(
             parse("kube-config enable-master").unwrap().command,
             KubeConfigCommand::EnableMaster { .. }

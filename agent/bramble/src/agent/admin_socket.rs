@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_socket::{
-    AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery, InfoQuery,
-    JoinTokenRequest, OwnVolumeQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest, ServiceQuery,
-    VolumeQuery, VolumeRestoreRequest,
+    AddonLossQuery, AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery,
+    InfoQuery, JoinTokenRequest, OwnVolumeQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest,
+    ServiceQuery, VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -62,6 +62,10 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .handle(async |agent, request, _| agent.run_floating_address_command(request).await)
         .handle(async |agent, request, _| agent.run_notify_command(request).await)
         // Add-ons
+        .handle(async |agent, AddonLossQuery { names }, _| {
+            let client = agent.administrator_access()?.create_client().await?;
+            Ok(manifests::find_addon_losses(&client, &names).await?)
+        })
         .handle(async |agent, AddonQuery::List, _| {
             Ok(manifests::list_addons(&agent.administrator_access()?.create_client().await?).await?)
         })

@@ -2,6 +2,7 @@
 
 pub(crate) mod commands;
 mod dashboards;
+mod losses;
 mod traefik;
 
 use agent_socket::{AddonInfo, AddonWorkload};

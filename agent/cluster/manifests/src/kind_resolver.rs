@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, PartialObjectMeta, Resource, request};
+use serde::de::DeserializeOwned;
 
 use crate::object::ObjectId;
 
@@ -32,6 +33,14 @@ impl ServedKind {
     }
 }
 
+/// Reads a list of API groups or resources.
+pub(crate) async fn read_discovery<T: DeserializeOwned>(
+    client: &ApiClient,
+    path: &str,
+) -> Result<T, ApiError> {
+    client.request(http::Request::get(path).body(Vec::new()).map_err(request::Error::BuildRequest)?).await
+}
+
 /// Remembers which kinds the API serves.
 pub struct KindResolver {
     client: ApiClient,
@@ -52,9 +61,7 @@ impl KindResolver {
         let unknown_kind =
             || ObjectError::UnknownKind { api_version: id.api_version.clone(), kind: id.kind.clone() };
         let prefix = if id.api_version.contains('/') { "/apis" } else { "/api" };
-        let request = http::Request::get(format!("{prefix}/{}", id.api_version)).body(Vec::new());
-        let request = request.map_err(|error| ApiError::from(request::Error::BuildRequest(error)))?;
-        match self.client.request::<APIResourceList>(request).await {
+        match read_discovery(&self.client, &format!("{prefix}/{}", id.api_version)).await {
             Ok(list) => drop(self.resources.insert(id.api_version.clone(), list)),
             Err(error) if error.status_code() == Some(404) => return Err(unknown_kind()),
             Err(error) => return Err(error.into()),

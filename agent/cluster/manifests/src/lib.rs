@@ -31,7 +31,7 @@ mod source;
 mod static_chart;
 mod substitute_definitions;
 
-pub use addons::commands::{AddonCommandError, list_addons, run_addon_command};
+pub use addons::commands::{AddonCommandError, find_addon_losses, list_addons, run_addon_command};
 pub use addons::{ADDONS, Addon, AddonError, AddonSettings, update_enabled_addons};
 pub use builtin::apply_builtin_definitions;
 pub use file::{FileContent, ManifestFile, ManifestProblem};

@@ -245,6 +245,17 @@ impl ManifestSource {
         format!("{SOURCE_MANAGER_PREFIX}{}", self.name)
     }
 
+    /// Whether an object is deleted when this source no longer has it.
+    pub(crate) async fn would_delete(&self, metadata: &ObjectMeta) -> Result<bool, ApiError> {
+        if manifest_annotation(metadata).is_none() || self.must_leave_definition(metadata) {
+            return Ok(false);
+        }
+        Ok(match self.substituted_controller {
+            Some(controller) => !is_controller_installed(&self.client, controller).await?,
+            None => !has_other_source(metadata, &self.field_manager()),
+        })
+    }
+
     /// Deletes an object that was removed from its file. If it existed before it was in a manifest, or another source
     /// defines it too, only the fields that the manifest had set are removed.
     async fn delete_removed_object(
@@ -265,28 +276,20 @@ impl ManifestSource {
         let Some(object) = kinds.metadata_api(&kind, id).get_opt(&id.name).await? else { return Ok(()) };
         let api = kinds.object_api(&kind, id);
         let uid = object.metadata.uid.clone();
-        let field_manager = self.field_manager();
-        if let Some(controller) = self.substituted_controller
-            && (self.must_leave_definition(&object.metadata)
-                || manifest_annotation(&object.metadata).is_none()
-                || is_controller_installed(&self.client, controller).await?)
-        {
-            return Ok(());
-        }
-        let is_only_in_this_source =
-            self.substituted_controller.is_some() || !has_other_source(&object.metadata, &field_manager);
-        let result = if manifest_annotation(&object.metadata).is_some() && is_only_in_this_source {
+        let result = if self.would_delete(&object.metadata).await? {
             // Another source may apply the object just now. After a conflict, the next attempt decides again.
             let preconditions = Preconditions { uid, resource_version: object.metadata.resource_version };
             match api.delete(&id.name, &DeleteParams::background().preconditions(preconditions)).await {
                 Err(error) if error.status_code() == Some(409) => return Err(error.into()),
                 result => result,
             }
+        } else if self.substituted_controller.is_some() {
+            Ok(())
         } else {
             let no_fields = json!({
                 "apiVersion": id.api_version, "kind": id.kind, "metadata": {"name": id.name, "uid": uid},
             });
-            api.apply(&id.name, &field_manager, &no_fields).await.map(drop)
+            api.apply(&id.name, &self.field_manager(), &no_fields).await.map(drop)
         };
         match result {
             // Another object has its name now.

@@ -122,7 +122,7 @@ impl BackupRecord {
                 failure.complete_fault(
                     cluster_fault(
                         "BackupCheckFailed",
-                        "The backups could not be checked and thinned out",
+                        "The backups could not be checked, or old backups could not be deleted",
                         "`kube-config auto-backup check` repeats the check.",
                     )
                     .blocking_updates(),

@@ -126,7 +126,7 @@ fn clock_condition(is_synchronized: bool) -> MachineCondition {
 
 fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     const REPLACE_STORAGE: &str =
-        "Save the volumes of this node, and replace its card: see \"Backup and recovery\" in the manual.";
+        "Save the volumes of this node, and replace its card: see \"Recover from a loss\" in the manual.";
     let mut conditions = Vec::new();
     if storage.is_read_only == Some(true) {
         conditions.push(MachineCondition::problem(

@@ -2,20 +2,52 @@
 
 use std::path::Path;
 
-use agent_socket::{AddonInfo, AddonQuery, AddonRequest};
+use agent_socket::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, AddonRequest, CommandErrorCode};
 use anyhow::Result;
 
 use crate::agent_request::post_to_agent;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
+
+/// More lines would scroll the first ones off a console.
+const MAX_NAMED_OBJECTS: usize = 20;
 
 pub(crate) async fn enable(names: &[String], socket: &Path) -> Result<()> {
     post_to_agent(socket, &AddonRequest::Enable { names: names.to_vec() }).await?;
     Ok(())
 }
 
-pub(crate) async fn disable(names: &[String], socket: &Path) -> Result<()> {
+pub(crate) async fn disable(names: &[String], socket: &Path, confirmation: Confirmation) -> Result<()> {
+    if confirmation == Confirmation::Ask {
+        let losses = match post_to_agent(socket, &AddonLossQuery { names: names.to_vec() }).await {
+            Err(error) if error.code() == Some(CommandErrorCode::UnknownRequest) => {
+                AddonLosses::Unknown { reason: "the agent is older than this command".to_owned() }
+            }
+            result => result?,
+        };
+        confirm_destruction(confirmation, &describe_losses(names, losses))?;
+    }
     post_to_agent(socket, &AddonRequest::Disable { names: names.to_vec() }).await?;
     Ok(())
+}
+
+fn describe_losses(names: &[String], losses: AddonLosses) -> String {
+    let details = match losses {
+        AddonLosses::Objects(objects) if objects.is_empty() => {
+            "No claims and none of your objects are deleted.".to_owned()
+        }
+        AddonLosses::Objects(mut objects) => {
+            if objects.len() > MAX_NAMED_OBJECTS {
+                let count = objects.split_off(MAX_NAMED_OBJECTS).len();
+                objects.push(format!("and {count} more"));
+            }
+            format!("These objects are deleted too:\n  {}", objects.join("\n  "))
+        }
+        AddonLosses::Unknown { reason } => format!(
+            "Claims are deleted too, and your objects in an add-on's namespace or of its kinds. They cannot be listed: {reason}"
+        ),
+    };
+    format!("This removes {}, with all settings and data. {details}", names.join(", "))
 }
 
 /// Prints all add-ons with their state, as a table or as one JSON document.

@@ -22,10 +22,12 @@ use jiff::Timestamp;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;
 
+use self::automatic::RESTORE_LOSS;
 use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
 use crate::commands::install;
 use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{check_archive_output, write_new_file};
+use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
 
 /// Options of tar that keep everything that a file system knows about a file.
@@ -100,9 +102,21 @@ pub(crate) async fn run_backup(
     args: &BackupArgs,
     socket: &Path,
     json: bool,
+    confirmation: Confirmation,
     verify: BackupVerifier,
 ) -> Result<()> {
     let is_stdout = check_archive_output(&args.file, "backup", json)?;
+    if let Some(hint) = args.file.to_str().and_then(automatic::suggest_for_verb) {
+        let warning = format!(
+            "This writes the cluster's state and keys to a file named {}. {hint}",
+            args.file.display()
+        );
+        if confirmation != Confirmation::Ask {
+            eprintln!("warning: {warning}");
+        }
+        confirm_destruction(confirmation, &warning)?;
+    }
+    confirm_overwrite(confirmation, &args.file)?;
     // The standard output may be the backup.
     let request = BackupRequest { volumes: args.volumes };
     let archive = BASE64.decode(fetch_from_agent(socket, &request).await?)?;
@@ -178,6 +192,7 @@ pub(crate) async fn run_restore(
     args: &RestoreArgs,
     socket: &Path,
     json: bool,
+    confirmation: Confirmation,
     verify: BackupVerifier,
 ) -> Result<()> {
     let mut source = open_backup(&args.file)?;
@@ -212,6 +227,10 @@ pub(crate) async fn run_restore(
         "this node is in a cluster already (as {}): kube-config disable-node takes it out and deletes its state",
         info.node
     );
+    if !args.only_volumes {
+        let removal = args.replace.as_ref().map(|node| format!(" {node} is removed from the cluster."));
+        confirm_destruction(confirmation, &format!("{RESTORE_LOSS}{}", removal.unwrap_or_default()))?;
+    }
     let restored_names = [Some(&info.node), args.replace.as_ref()];
     let own_volumes =
         manifest.volumes.as_ref().filter(|volumes| restored_names.contains(&Some(&volumes.node)));

@@ -71,8 +71,10 @@ pub(crate) fn suggest(program: &Command, words: &[String]) -> Vec<String> {
     if command.has_subcommands() {
         let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
         return subcommands
-            .filter(|subcommand| subcommand.get_name().starts_with(current))
-            .map(|subcommand| format_suggestion(subcommand.get_name(), subcommand.get_about()))
+            .filter_map(|subcommand| {
+                let mut names = [subcommand.get_name()].into_iter().chain(subcommand.get_visible_aliases());
+                Some(format_suggestion(names.find(|name| name.starts_with(current))?, subcommand.get_about()))
+            })
             .collect();
     }
     // The last argument of a command may take several values.
@@ -118,7 +120,7 @@ mod tests {
             )
             .subcommand(Command::new("enable-worker"))
             .subcommand(Command::new("secret").hide(true))
-            .subcommand(Command::new("load").arg(archives))
+            .subcommand(Command::new("load").visible_alias("import").arg(archives))
             .subcommand(Command::new("completion").arg(shell));
         program.build();
         program
@@ -131,6 +133,7 @@ mod tests {
     #[test]
     fn commands_flags_and_values_are_suggested() {
         assert_eq!(complete("enable-"), ["enable-master\tMake this node the first", "enable-worker"]);
+        assert_eq!(complete("im"), ["import"]);
         assert_eq!(complete("se"), [""; 0]);
         assert_eq!(complete("enable-master --f"), ["--force"]);
         assert_eq!(complete("enable-worker --j"), ["--json\tPrint JSON"]);

@@ -41,6 +41,7 @@ use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info}
 use crate::commands::addresses::set_missing_cluster_address;
 use crate::host::files::{STATE_DIRECTORY, read_if_exists, remove_file, replace_file};
 use crate::host::loaded_images;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 pub(crate) use apply::{SETTINGS_FILE, read_settings_file};
 use plan::PendingSetup;
 
@@ -68,7 +69,7 @@ pub(crate) struct FirstBootArgs {
     #[arg(long)]
     again: bool,
     /// Load the card's images and enable the role. systemd runs this once the agent runs.
-    #[arg(long, conflicts_with = "again")]
+    #[arg(long, hide = true, conflicts_with = "again")]
     finish: bool,
     /// The boot partition.
     #[arg(long, default_value = "/boot", hide = true)]
@@ -78,12 +79,17 @@ pub(crate) struct FirstBootArgs {
     root: PathBuf,
 }
 
-pub(crate) async fn run(args: &FirstBootArgs, socket: &Path) -> Result<()> {
+pub(crate) async fn run(args: &FirstBootArgs, socket: &Path, confirmation: Confirmation) -> Result<()> {
     if let Some(file) = &args.check {
         return check_settings_file(file, &args.boot, &args.root);
     }
     if args.finish {
         return finish_setup(args, socket).await;
+    }
+    if args.again {
+        let loss = "The settings in bramble.toml replace those of this node. config.toml loses its comments, and your \
+                    changes of address, cluster_secret, labels and registries.";
+        confirm_destruction(confirmation, loss)?;
     }
     let hostname = match apply_card_settings(&args.boot, &args.root, args.again)? {
         Some(hostname) => hostname,

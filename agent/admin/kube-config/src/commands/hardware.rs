@@ -37,7 +37,7 @@ pub(crate) struct HardwareArgs {
     #[arg(long)]
     retry: bool,
     /// Keep the settings of this boot. This happens automatically once the agent is healthy.
-    #[arg(long, conflicts_with_all = ["settings", "retry"])]
+    #[arg(long, hide = true, conflicts_with_all = ["settings", "retry"])]
     commit: bool,
     /// Count this boot, apply bramble.toml, and reboot if that changes something.
     #[arg(long, hide = true, conflicts_with_all = ["settings", "retry", "commit"])]

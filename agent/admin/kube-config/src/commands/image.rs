@@ -11,6 +11,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::agent_request::post_to_agent;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
@@ -35,7 +36,7 @@ pub(crate) enum ImageSubcommand {
         #[arg(required = true)]
         images: Vec<String>,
     },
-    /// Allow that pinned images are removed again.
+    /// Undo pin, so that unused images can be removed automatically.
     Unpin {
         /// Names, or the first digits of a digest.
         #[arg(required = true)]
@@ -43,11 +44,28 @@ pub(crate) enum ImageSubcommand {
     },
 }
 
-pub(crate) async fn run(command: &ImageSubcommand, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run(
+    command: &ImageSubcommand,
+    socket: &Path,
+    json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
     let request = match command {
         ImageSubcommand::Ls => return list_images(socket, json).await,
-        ImageSubcommand::Rm { images } => ImageCommand::Remove { images: images.clone() },
-        ImageSubcommand::Prune => ImageCommand::Prune,
+        ImageSubcommand::Rm { images } => {
+            let loss = format!(
+                "This removes {} from this node. An image from `load` cannot be pulled again.",
+                images.join(", ")
+            );
+            confirm_destruction(confirmation, &loss)?;
+            ImageCommand::Remove { images: images.clone() }
+        }
+        ImageSubcommand::Prune => {
+            let loss =
+                "This removes all images that no pod on this node uses, except pinned and loaded images.";
+            confirm_destruction(confirmation, loss)?;
+            ImageCommand::Prune
+        }
         ImageSubcommand::Pin { images } => ImageCommand::Pin { images: images.clone() },
         ImageSubcommand::Unpin { images } => ImageCommand::Unpin { images: images.clone() },
     };

@@ -26,6 +26,7 @@ use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{check_archive_output, write_new_file};
 use crate::host::programs::run_program;
 use crate::host::redaction::{SecretFilter, read_settings};
+use crate::output::confirmation::{Confirmation, confirm_overwrite};
 use crate::output::json::print_json;
 use crate::status_page::fetch_status_page;
 use archive::BundleArchive;
@@ -82,7 +83,12 @@ struct BundleDocument<'a> {
 }
 
 /// Executes `kube-config support-bundle`.
-pub(crate) async fn run(args: &SupportBundleArgs, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run(
+    args: &SupportBundleArgs,
+    socket: &Path,
+    json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
     let settings = AgentSettings::load(Path::new("/")).unwrap_or_default();
     let name = format!(
         "bramble-{}-{}",
@@ -91,6 +97,7 @@ pub(crate) async fn run(args: &SupportBundleArgs, socket: &Path, json: bool) -> 
     );
     let file = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
     let is_stdout = check_archive_output(&file, "bundle", json)?;
+    confirm_overwrite(confirmation, &file)?;
     let archive = collect_files(Path::new("/"), &settings, socket).await?;
     let bytes = archive.encode(&name, Timestamp::now().as_second())?;
     let missing = archive.missing();

@@ -24,7 +24,6 @@ const OWN_VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeSubcommand {
     /// List the local volumes of all nodes, with their usage and copies.
-    #[command(alias = "list")]
     Ls,
     /// Move a volume to another node, with its pods and their other volumes. The pods stop while the last changes are copied.
     Move {
@@ -55,7 +54,7 @@ pub(crate) enum VolumeSubcommand {
         #[arg(long, requires = "copy_of")]
         force: bool,
     },
-    /// Return a claim to an automatic backup. Its pods restart, and its present files are put aside.
+    /// Return a claim to a nightly backup. Its pods restart, and its present files are put aside.
     Restore {
         /// NAMESPACE/NAME, or the name of a claim in the namespace default.
         #[arg(value_parser = parse_claim)]

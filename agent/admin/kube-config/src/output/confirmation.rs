@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
@@ -30,6 +31,14 @@ impl Confirmation {
 /// With `--yes` or without a terminal, it prints nothing and succeeds.
 pub(crate) fn confirm_destruction(confirmation: Confirmation, loss: &str) -> Result<()> {
     confirm_with_word(confirmation, loss, "yes")
+}
+
+/// Asks before an archive replaces a file that has content. `-` is the standard output.
+pub(crate) fn confirm_overwrite(confirmation: Confirmation, file: &Path) -> Result<()> {
+    if file == Path::new("-") || !file.metadata().is_ok_and(|old| old.is_file() && old.len() > 0) {
+        return Ok(());
+    }
+    confirm_destruction(confirmation, &format!("This replaces the existing file {}.", file.display()))
 }
 
 /// Like [`confirm_destruction`], for a loss that the user should not confirm out of habit.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use agent_socket::{AddonInfo, AddonRequest, ProgressReporter};
+use agent_socket::{AddonInfo, AddonLosses, AddonRequest, ProgressReporter};
 use api_client::{ApiClient, ApiError};
 
 use super::{ADDONS, Addon, AddonError, AddonSettings};
@@ -53,6 +53,21 @@ pub async fn run_addon_command(
         }
     }
     Ok(())
+}
+
+/// Fails only for a wrong name. An add-on can also be disabled while a part of the API does not answer.
+pub async fn find_addon_losses(
+    client: &ApiClient,
+    names: &[String],
+) -> Result<AddonLosses, AddonCommandError> {
+    let mut objects = Vec::new();
+    for addon in find_addons(names, false)? {
+        match addon.find_losses(client).await {
+            Ok(losses) => objects.extend(losses),
+            Err(error) => return Ok(AddonLosses::Unknown { reason: error.to_string() }),
+        }
+    }
+    Ok(AddonLosses::Objects(objects))
 }
 
 /// Checks all names before anything is changed. Built-in features can be enabled, which does nothing.

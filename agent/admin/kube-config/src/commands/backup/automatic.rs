@@ -17,6 +17,7 @@ use sys::format_size;
 use super::target::{SSH_KEY_PATH, describe_target, read_recovery_key};
 use crate::agent_request::{fetch_from_agent, post_to_agent};
 use crate::commands::install;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
@@ -37,7 +38,6 @@ enum AutoBackupSubcommand {
     /// Check the repository and a part of its data now, and delete the backups that are no longer kept.
     Check,
     /// List the backups.
-    #[command(alias = "list")]
     Ls,
     /// Print the recovery key.
     Key,
@@ -77,34 +77,64 @@ struct EnableArgs {
 
 const UNEXPECTED_RESPONSE: &str = "the response of the leader lacks the result: try again";
 
-pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> Result<()> {
+pub(super) const RESTORE_LOSS: &str = "The cluster returns to the backup, and its remaining nodes follow. Objects lose all changes since the backup.";
+
+/// Returns a hint if the word after `kube-config backup` was probably meant for `auto-backup`.
+pub(crate) fn suggest_for_verb(word: &str) -> Option<String> {
+    let verb = match word {
+        "on" => "enable",
+        "now" => "run",
+        "show" => "status",
+        "help" | "list" | "off" | "status" => word,
+        _ if AutoBackupSubcommand::has_subcommand(word) => word,
+        _ => return None,
+    };
+    Some(format!("For nightly backups, type `kube-config auto-backup {verb}`."))
+}
+
+pub(crate) async fn run(
+    args: &AutoBackupArgs,
+    socket: &Path,
+    as_json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
     match &args.command {
         None => match fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status() {
             status if as_json => print_json(&json!({"backups": status}))?,
             Some(status) => println!("{}", format_status(&status).join("\n")),
             None => {
-                println!("Automatic backups are off. `kube-config auto-backup enable TARGET` turns them on")
+                println!("Nightly backups are off. `kube-config auto-backup enable TARGET` turns them on")
             }
         },
-        Some(AutoBackupSubcommand::Enable(args)) => enable(args, socket, as_json).await?,
+        Some(AutoBackupSubcommand::Enable(args)) => {
+            confirm_change(socket, confirmation, |status| describe_enable_loss(args, status)).await?;
+            enable(args, socket, as_json).await?;
+        }
         Some(AutoBackupSubcommand::Disable) => {
+            confirm_change(socket, confirmation, |status| {
+                Some(format!(
+                    "This ends the backups to {}, and deletes the cluster's copy of their recovery key.",
+                    status.target
+                ))
+            })
+            .await?;
             match fetch_from_agent(socket, &AutoBackupRequest::Disable).await?.into_recovery_key() {
                 Some(key) => {
                     eprintln!(
-                        "Automatic backups are off. The existing backups stay, and only this key opens them:\n"
+                        "Nightly backups are off. The existing backups stay, and only this key opens them:\n"
                     );
                     print_key(&key, as_json)?;
                 }
-                None => println!("Automatic backups are off"),
+                None => println!("Nightly backups are off"),
             }
         }
         Some(AutoBackupSubcommand::Run) => {
-            fetch_from_agent(socket, &AutoBackupRequest::Run).await?;
+            post_to_agent(socket, &AutoBackupRequest::Run).await?;
             println!("The backup is complete");
         }
         Some(AutoBackupSubcommand::Check) => {
-            fetch_from_agent(socket, &AutoBackupRequest::Check).await?;
-            println!("The check has found no damage, and the backups are thinned out");
+            post_to_agent(socket, &AutoBackupRequest::Check).await?;
+            println!("The check has found no damage, and has deleted the backups that are no longer kept");
         }
         Some(AutoBackupSubcommand::Ls) => {
             match fetch_from_agent(socket, &AutoBackupRequest::List)
@@ -124,10 +154,53 @@ pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> 
             install::require_memory_controller()?;
             let request =
                 AutoRestoreRequest { key: read_recovery_key(key)?, at: at.clone(), address: *address };
+            confirm_destruction(confirmation, RESTORE_LOSS)?;
             post_to_agent(socket, &request).await?;
         }
     }
     Ok(())
+}
+
+/// Asks if backups are on and `describe_loss` returns a text.
+async fn confirm_change(
+    socket: &Path,
+    confirmation: Confirmation,
+    describe_loss: impl FnOnce(&AutoBackupStatus) -> Option<String>,
+) -> Result<()> {
+    if confirmation != Confirmation::Ask {
+        return Ok(());
+    }
+    let loss = match fetch_from_agent(socket, &AutoBackupRequest::Status).await {
+        Ok(response) => response.into_status().as_ref().and_then(describe_loss),
+        // The command may be the repair of damaged settings.
+        Err(error) if error.code() == Some(CommandErrorCode::Other) => {
+            Some(format!("This replaces the present settings of the backups, which cannot be read: {error}"))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    loss.map_or(Ok(()), |loss| confirm_destruction(confirmation, &loss))
+}
+
+fn describe_enable_loss(args: &EnableArgs, status: &AutoBackupStatus) -> Option<String> {
+    let mut losses = Vec::new();
+    if args.target.is_some() || args.key.is_some() {
+        losses.push(format!(
+            "This replaces the target {} and its recovery key, which `kube-config auto-backup key` prints.",
+            status.target
+        ));
+    }
+    for (period, count, new_count) in [
+        ("daily", status.retention.daily, args.keep_daily),
+        ("weekly", status.retention.weekly, args.keep_weekly),
+        ("monthly", status.retention.monthly, args.keep_monthly),
+    ] {
+        if let Some(new_count) = new_count.filter(|new_count| *new_count < count) {
+            losses.push(format!(
+                "This keeps {new_count} instead of {count} {period} backups. Older backups are deleted."
+            ));
+        }
+    }
+    (!losses.is_empty()).then(|| losses.join("\n"))
 }
 
 fn print_key(key: &str, as_json: bool) -> Result<()> {

@@ -1,0 +1,109 @@
+//! Destructive commands of `kube-config` in a pseudo-terminal.
+
+use k8s_openapi::api::core::v1::Namespace;
+use serde_json::json;
+use tests::TestCluster;
+use tests::pods::apply_manifest;
+
+use crate::lan_server::{LanServer, lan_address};
+
+const QUESTION: &str = "Type yes to continue";
+
+/// Returns a script that runs `kube-config` in a terminal, and types one line there.
+fn in_terminal(arguments: &str, answer: &str) -> String {
+    format!("echo {answer} | script -qec 'kube-config {arguments}' /dev/null")
+}
+
+/// Answers the question of a command with Enter, and returns what the terminal shows.
+#[track_caller]
+fn decline(cluster: &TestCluster, arguments: &str) -> String {
+    let output = cluster.try_run(1, &in_terminal(arguments, ""));
+    assert!(output.code == 1 && output.stdout.contains(QUESTION), "{arguments}: {output:?}");
+    output.stdout
+}
+
+fn list_named_objects(question: &str) -> Vec<&str> {
+    question.lines().filter_map(|line| line.strip_prefix("  ")).collect()
+}
+
+fn check_addons(cluster: &TestCluster) {
+    cluster.run(1, "kubectl cordon node1 && kube-config enable-addon traefik monitoring");
+    cluster.run(1, "kubectl -n monitoring create secret generic mine");
+    let middleware = json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware",
+        "metadata": {"name": "login"}, "spec": {"compress": {}}});
+    apply_manifest(cluster, &middleware.to_string());
+    assert_eq!(list_named_objects(&decline(cluster, "disable-addon traefik")), ["Middleware default/login"]);
+    assert_eq!(
+        list_named_objects(&decline(cluster, "disable-addon monitoring --json >/dev/null 2>&1")),
+        [
+            "PersistentVolumeClaim monitoring/grafana",
+            "PersistentVolumeClaim monitoring/victoria-metrics",
+            "Secret monitoring/mine"
+        ]
+    );
+    assert_eq!(cluster.api::<Namespace>().get("monitoring").metadata.deletion_timestamp, None);
+
+    // The definitions stay for an installed Traefik.
+    let class = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": {"name": "public"}, "spec": {"controller": "traefik.io/ingress-controller"}});
+    apply_manifest(cluster, &class.to_string());
+    assert!(!decline(cluster, "disable-addon traefik").contains("Middleware"));
+    assert!(!cluster.run(1, &in_terminal("disable-addon traefik --yes", "no")).contains(QUESTION));
+    cluster.run(1, "kubectl get middlewares.traefik.io login");
+
+    cluster.run(1, &in_terminal("disable-addon monitoring", "yes"));
+    cluster.api::<Namespace>().wait_for_deletion("monitoring");
+    let output = cluster.try_run(1, &in_terminal("disable-addon monitorin", ""));
+    assert!(output.code == 1 && !output.stdout.contains(QUESTION), "{output:?}");
+}
+
+fn check_backup_files(cluster: &TestCluster) {
+    for verb in ["enable", "run", "list", "off"] {
+        let hint = format!("kube-config auto-backup {verb}");
+        assert!(decline(cluster, &format!("backup {verb}")).contains(&hint));
+        let script = format!("test ! -e {verb} && kube-config backup {verb} 2>&1 && test -s {verb}");
+        assert!(cluster.run(1, &script).contains(&hint));
+    }
+    assert!(cluster.expect_failure(1, "kube-config backup enable /mnt").contains("auto-backup enable"));
+    assert!(!cluster.run(1, &in_terminal("backup cluster.backup", "")).contains(QUESTION));
+    cluster.run(1, "sha256sum cluster.backup >sums");
+    decline(cluster, "backup cluster.backup");
+    decline(cluster, "support-bundle cluster.backup");
+    cluster.run(1, "sha256sum --check sums");
+}
+
+fn check_nightly_backups(cluster: &TestCluster) {
+    let nas = format!("{}:8000", lan_address(cluster));
+    let _server =
+        LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
+    cluster.run(1, &format!("kube-config auto-backup enable rest:http://{nas}/ >key.txt"));
+    assert!(decline(cluster, "auto-backup off").contains(&nas));
+    decline(cluster, "auto-backup enable --keep-monthly 1");
+    let output = cluster.run(1, &in_terminal("auto-backup enable --keep-daily 8", ""));
+    assert!(output.contains("8 daily, 4 weekly and 6 monthly"), "{output}");
+}
+
+#[test]
+fn destructive_commands_ask_only_in_a_terminal() {
+    let cluster = &TestCluster::start("confirm", "--nodes 1");
+    check_addons(cluster);
+    check_backup_files(cluster);
+    check_nightly_backups(cluster);
+    for arguments in [
+        "revoke-node node2 --force",
+        "rotate-ca",
+        "rotate-ca --finish",
+        "image rm busybox",
+        "image prune",
+        "enable-master --from-copy",
+        "first-boot --again",
+    ] {
+        assert!(decline(cluster, arguments).contains("nothing was changed"), "{arguments}");
+    }
+    cluster.run(1, "kube-config disable-node");
+    decline(cluster, "auto-backup restore key.txt");
+    assert!(decline(cluster, "restore --replace node7 cluster.backup").contains("node7"));
+    cluster.wait_for_agent_without_role(1);
+    cluster.run(1, &in_terminal("restore cluster.backup", "yes"));
+    cluster.wait_for_ready_node(1);
+}
