@@ -1,5 +1,6 @@
 //! Copies, moves and recoveries of local volumes. Node 1 keeps running, and the volumes are on the other two.
 
+mod deleted;
 mod two_nodes;
 
 use std::process::Stdio;
@@ -23,16 +24,19 @@ fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestC
     cluster
 }
 
-/// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
-pub fn deploy_application(cluster: &TestCluster, annotations: &Value, pod_spec: &Value) {
-    cluster.run(1, "kubectl cordon node1 node3");
-    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+fn application_manifest(annotations: &Value, pod_spec: &Value) -> Value {
+    json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data", "annotations": annotations},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}},
         {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "app"}, "spec": {
             "selector": {"matchLabels": {"app": "app"}},
-            "template": {"metadata": {"labels": {"app": "app"}}, "spec": pod_spec}}}]});
-    apply_manifest(cluster, &objects.to_string());
+            "template": {"metadata": {"labels": {"app": "app"}}, "spec": pod_spec}}}]})
+}
+
+/// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
+pub fn deploy_application(cluster: &TestCluster, annotations: &Value, pod_spec: &Value) {
+    cluster.run(1, "kubectl cordon node1 node3");
+    apply_manifest(cluster, &application_manifest(annotations, pod_spec).to_string());
     wait_for_pod_on(cluster, "node2");
     cluster.run(1, "kubectl uncordon node3");
 }

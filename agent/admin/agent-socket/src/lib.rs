@@ -55,6 +55,6 @@ pub use server::CommandServer;
 pub use service_messages::{ServiceEndpoint, ServiceListener};
 pub use sudo_command::{command_as_root, is_in_sudo_path};
 pub use volume_messages::{
-    ClaimName, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary, VolumeList, VolumeQuery, VolumeRequest,
-    VolumeRestoreRequest, VolumeSummary,
+    ClaimName, DeletedVolumeSummary, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary, VolumeErasureQuery,
+    VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
 };

@@ -56,6 +56,7 @@ routes! {
     ServiceQuery => "/services" -> Vec<ServiceListener>,
     JoinTokenRequest => "/token" -> String,
     OwnVolumeQuery => "/volumes" -> Vec<ClaimName>,
+    VolumeErasureQuery => "/volumes" -> Vec<DeletedVolumeSummary>,
     VolumeQuery => "/volumes" -> VolumeList,
     VolumeRequest => "/volumes" -> (),
     VolumeRestoreRequest => "/volumes" -> (),

@@ -23,6 +23,13 @@ pub enum VolumeQuery {
     List,
 }
 
+/// Lists what [`VolumeRequest::Erase`] would erase.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeErasureQuery {
+    PreviewErasure { name: String },
+}
+
 /// Lists the claims whose volumes are on this node, unless it is the only node.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -58,6 +65,15 @@ pub enum VolumeRequest {
         #[serde(default)]
         force: bool,
     },
+    Undelete {
+        claim: ClaimName,
+        /// The deleted claim, its volume, or `NODE:ID`. The default is `claim`.
+        from: Option<String>,
+    },
+    Erase {
+        /// The deleted claim, or its volume.
+        name: String,
+    },
     /// Without a claim, this verifies all copies.
     Verify {
         claim: Option<ClaimName>,
@@ -79,6 +95,8 @@ pub enum VolumeRestoreRequest {
 #[serde(rename_all = "camelCase")]
 pub struct VolumeList {
     pub volumes: Vec<VolumeSummary>,
+    #[serde(default)]
+    pub deleted: Vec<DeletedVolumeSummary>,
     pub other_data: Vec<OtherVolumeData>,
     /// The nodes whose data is not known.
     pub silent_nodes: Vec<String>,
@@ -107,6 +125,23 @@ pub struct VolumeCopySummary {
     pub verified_seconds: Option<u64>,
     #[serde(default)]
     pub damaged_files: u64,
+}
+
+/// A directory or a copy that a deleted volume has left.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeletedVolumeSummary {
+    /// `NAMESPACE/NAME`, if the node knows the claim.
+    pub claim: Option<String>,
+    pub volume: String,
+    pub node: String,
+    pub path: PathBuf,
+    pub is_directory: bool,
+    pub used_bytes: Option<u64>,
+    /// The time since the deletion. `None` if the node has not seen the deletion.
+    pub age_seconds: Option<u64>,
+    /// How long the node has to run until it erases the data. `None` if only the user erases the data.
+    pub remaining_seconds: Option<u64>,
 }
 
 /// Data that no volume uses or updates, and that stays until the user deletes it.

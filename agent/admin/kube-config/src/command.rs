@@ -376,7 +376,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket, confirmation).await?,
         KubeConfigCommand::Addons => addons::list(json, socket).await?,
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
-        KubeConfigCommand::Volume(command) => volume::run(command, socket, json).await?,
+        KubeConfigCommand::Volume(command) => volume::run(command, socket, json, confirmation).await?,
         KubeConfigCommand::Notify(args) => notify::run(args, socket, json).await?,
         KubeConfigCommand::AutoBackup(args) => {
             backup::automatic::run(args, socket, json, confirmation).await?

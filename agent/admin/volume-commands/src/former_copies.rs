@@ -61,6 +61,15 @@ impl VolumeCommand<'_> {
         error: anyhow::Error,
     ) -> anyhow::Error {
         let survey = survey_nodes(&self.client, SurveyQuery::Usage).await.unwrap_or_default();
+        if survey
+            .data
+            .iter()
+            .any(|data| data.stored.deletion().is_some() && data.stored.is_of(&claim.to_string()))
+        {
+            return anyhow!(
+                "{error:#}\n`kube-config volume undelete {claim}` brings back the data of the deleted claim"
+            );
+        }
         let mut copies = self.list_former_copies(claim, &survey).await.unwrap_or_default();
         copies.retain(|copy| copy.stored.is_of(&claim.to_string()));
         if copies.is_empty() {

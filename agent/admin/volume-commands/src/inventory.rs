@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeSummary};
+use agent_socket::{
+    ClaimName, DeletedVolumeSummary, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeSummary,
+};
 use anyhow::{Context, Result, bail};
 use api_client::node::is_node_ready;
 use api_client::{ApiClient, ResourceApi};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
-use resources::rules::storage::storage_bytes;
+use resources::rules::storage::{bound_volume_name, storage_bytes, storage_class_name};
 use volume_rules::{
-    LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSurvey, read_backup_time,
+    LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSettings, VolumeSurvey,
+    read_backup_time,
 };
 
 /// A node may have to measure its volumes before it responds.
@@ -24,6 +28,11 @@ pub struct ClaimedVolume {
 }
 
 impl ClaimedVolume {
+    /// Returns `None` while the volume is only reserved for a claim.
+    pub(super) fn claim_uid(&self) -> Option<&str> {
+        self.object.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
+    }
+
     /// Fails if the volume has a transfer that a recovery must not replace.
     pub fn ensure_no_transfer(&self) -> Result<()> {
         match &self.volume.transfer {
@@ -124,7 +133,11 @@ pub(super) fn describe_volumes(
     volumes: &[ClaimedVolume],
     nodes: &[Node],
 ) -> VolumeList {
-    let other_data = survey.data.iter().filter_map(|data| {
+    let (mut deleted, other_data): (Vec<_>, Vec<_>) =
+        survey.data.iter().partition(|data| data.stored.deletion().is_some());
+    deleted
+        .sort_by_key(|data| (data.stored.claim(), &data.stored.volume, !data.stored.is_original_directory()));
+    let other_data = other_data.into_iter().filter_map(|data| {
         let (stored, is_former) = (&data.stored, is_former_copy(data, volumes, None));
         let name = if is_former { stored.original_volume() } else { &stored.volume };
         let owner = volumes.iter().find(|owner| owner.volume.name == name);
@@ -150,8 +163,42 @@ pub(super) fn describe_volumes(
     });
     VolumeList {
         volumes: volumes.iter().map(|volume| summarize(survey, volume, nodes)).collect(),
+        deleted: deleted.into_iter().map(summarize_deleted).collect(),
         other_data: other_data.collect(),
         silent_nodes: survey.silent_nodes.clone(),
+    }
+}
+
+pub(super) fn summarize_deleted(NodeData { node, stored }: &NodeData) -> DeletedVolumeSummary {
+    DeletedVolumeSummary {
+        claim: stored.claim().map(str::to_owned),
+        volume: stored.original_volume().to_owned(),
+        node: node.clone(),
+        path: stored.path.clone(),
+        is_directory: stored.is_original_directory(),
+        used_bytes: stored.used_bytes,
+        age_seconds: stored.deletion().map(|deletion| deletion.age_seconds),
+        remaining_seconds: stored.deletion().map(|deletion| deletion.retention.remaining_seconds()),
+    }
+}
+
+/// The nodes do not know of mistakes in the settings, because the leader does not pass invalid settings on.
+pub(super) fn add_setting_problems(
+    volumes: &mut [VolumeSummary],
+    claims: &[PersistentVolumeClaim],
+    classes: &[StorageClass],
+) {
+    for claim in claims {
+        let class = classes.iter().find(|class| class.name_any() == storage_class_name(claim));
+        let summary = volumes.iter_mut().find(|summary| bound_volume_name(claim) == Some(&summary.volume));
+        if let (Some(summary), Err(error)) = (summary, VolumeSettings::parse(claim, class)) {
+            summary.problem = Some(
+                summary
+                    .problem
+                    .as_ref()
+                    .map_or_else(|| error.to_string(), |other| format!("{other}; {error}")),
+            );
+        }
     }
 }
 
@@ -218,6 +265,9 @@ fn describe_problem(
     let Some(directory) = survey.find_directory(volume) else {
         return Some(match survey.silent_nodes.contains(node) {
             true => format!("{node} does not respond: start it, or {recover}"),
+            false if survey.data_of(volume).any(|data| data.stored.deletion().is_some()) => {
+                format!("the volume was deleted: `kube-config volume undelete {claim}` brings its data back")
+            }
             false if !has_data && !has_backup && survey.silent_nodes.is_empty() => format!(
                 "the directory is missing on {node}: mount its disk, try `kube-config volume restore {claim}`, or start empty with `mkdir -p -m 777 {}` there",
                 volume.path.display()

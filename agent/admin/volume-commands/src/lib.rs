@@ -2,6 +2,7 @@
 //!
 //! The state of a transfer is in the API, so the transfer continues after Ctrl+C or a power loss.
 
+mod deleted;
 mod former_copies;
 mod inventory;
 mod recovery;
@@ -24,7 +25,7 @@ use volume_rules::{
 };
 
 pub use self::inventory::{ClaimedVolume, list_volumes};
-use self::inventory::{SurveyQuery, ask_nodes, describe_volumes, list_nodes};
+use self::inventory::{SurveyQuery, add_setting_problems, ask_nodes, describe_volumes, list_nodes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -61,7 +62,17 @@ impl VolumeCommand<'_> {
     pub async fn list(&self) -> Result<VolumeList> {
         let nodes = list_nodes(&self.client).await?;
         let survey = ask_nodes(&self.client, &nodes, SurveyQuery::Usage).await;
-        Ok(describe_volumes(&survey, &list_volumes(&self.client).await?, &nodes))
+        let mut list = describe_volumes(&survey, &list_volumes(&self.client).await?, &nodes);
+        let claims = ResourceApi::all(self.client.clone())
+            .list(&Default::default())
+            .await
+            .context("cannot list the claims")?;
+        let classes = ResourceApi::all(self.client.clone())
+            .list(&Default::default())
+            .await
+            .context("cannot list the classes")?;
+        add_setting_problems(&mut list.volumes, &claims.items, &classes.items);
+        Ok(list)
     }
 
     pub async fn run(&self, request: VolumeRequest) -> Result<()> {
@@ -73,6 +84,8 @@ impl VolumeCommand<'_> {
             VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
                 self.recover_former_copy(&claim, &former, from.as_deref(), force).await
             }
+            VolumeRequest::Undelete { claim, from } => self.undelete_volume(&claim, from.as_deref()).await,
+            VolumeRequest::Erase { name } => self.erase_volume(&name).await,
             VolumeRequest::Verify { claim } => self.verify_copies(claim.as_ref()).await,
         }
     }

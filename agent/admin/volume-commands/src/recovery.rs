@@ -6,7 +6,8 @@ use agent_socket::{ClaimName, describe_age};
 use anyhow::{Context, Result, bail, ensure};
 use sys::format_size;
 use volume_rules::{
-    LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, new_recovery,
+    LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, VolumeTransfer,
+    new_recovery,
 };
 
 use super::inventory::{ClaimedVolume, SurveyQuery, survey_nodes};
@@ -172,8 +173,17 @@ impl VolumeCommand<'_> {
         survey: &VolumeSurvey,
         data: &NodeData,
     ) -> Result<()> {
-        let (claim, volume, node) = (&owner.claim, &owner.volume, &data.node);
-        let transfer = new_recovery(new_request_id(), TransferKind::Recovery, survey, &[(volume, data)]);
+        let transfer =
+            new_recovery(new_request_id(), TransferKind::Recovery, survey, &[(&owner.volume, data)]);
+        self.request_recovery(owner, &transfer).await
+    }
+
+    pub(super) async fn request_recovery(
+        &self,
+        owner: &ClaimedVolume,
+        transfer: &VolumeTransfer,
+    ) -> Result<()> {
+        let (claim, volume, node) = (&owner.claim, &owner.volume, &transfer.node);
         let request = |current: &LocalVolume| {
             let is_unchanged = current.placement == volume.placement && current.transfer == volume.transfer;
             ensure!(is_unchanged, "the volume has just changed: try again");

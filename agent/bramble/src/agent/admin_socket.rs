@@ -8,7 +8,7 @@ use std::sync::Arc;
 use agent_socket::{
     AddonLossQuery, AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery,
     InfoQuery, JoinTokenRequest, OwnVolumeQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest,
-    ServiceQuery, VolumeQuery, VolumeRestoreRequest,
+    ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -77,6 +77,9 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         })
         // Volumes
         .handle(async |agent, OwnVolumeQuery::ListOwn, _| agent.list_own_claims().await)
+        .handle(async |agent, VolumeErasureQuery::PreviewErasure { name }, progress| {
+            agent.create_volume_command(&progress).await?.preview_erasure(&name).await
+        })
         .handle(async |agent, VolumeQuery::List, progress| {
             agent.create_volume_command(&progress).await?.list().await
         })

@@ -1,5 +1,6 @@
-//! `kube-config volume`: lists, verifies, moves, recovers, restores and exports the volumes of the class `local-path`.
+//! `kube-config volume`: lists, verifies, moves, recovers, restores, undeletes and exports the volumes of the class `local-path`.
 
+mod deleted;
 mod own_data;
 
 use std::io::{self, IsTerminal};
@@ -15,6 +16,7 @@ use resources::values::time::format_human_duration;
 use sys::format_size;
 
 use crate::agent_request::post_to_agent;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
@@ -23,7 +25,7 @@ const OWN_VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeSubcommand {
-    /// List the local volumes of all nodes, with their usage and copies.
+    /// List the local volumes of all nodes, with their usage and copies, and the deleted volumes.
     Ls,
     /// Move a volume to another node, with its pods and their other volumes. The pods stop while the last changes are copied.
     Move {
@@ -66,6 +68,20 @@ pub(crate) enum VolumeSubcommand {
         #[arg(long)]
         node: Option<String>,
     },
+    /// Give a claim the data of its deleted volume. The claim need not exist yet. Its present files are put aside.
+    Undelete {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: ClaimName,
+        /// Use the data of this deleted claim or volume, or one of the choices that the command has listed.
+        #[arg(long, value_name = "DELETED")]
+        from: Option<String>,
+    },
+    /// Erase a deleted volume and its copy now, instead of after seven days.
+    Erase {
+        /// The deleted claim, or the name of its volume.
+        deleted: String,
+    },
     /// Write the files of a copy on this node as a tar archive. This needs neither a cluster nor the agent.
     Export {
         /// A claim, the name of its volume, or the path of a copy, which begins with / or a dot.
@@ -91,8 +107,39 @@ fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
     (is_name(namespace) && is_name(name)).then_some(claim).ok_or("expected NAMESPACE/NAME or NAME")
 }
 
-pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool) -> Result<()> {
+/// Describes the commands that can take the present data away from a running application.
+fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
+    let (claim, source) = match command {
+        VolumeSubcommand::Restore { claim, .. } => (claim, "its backup".to_owned()),
+        VolumeSubcommand::Undelete { claim, .. } => (claim, "the deleted volume".to_owned()),
+        VolumeSubcommand::Recover { claim, copy_of: Some(former), force: true, .. } => {
+            (claim, format!("the copy of {former}"))
+        }
+        VolumeSubcommand::Recover { claim, copy_of: None, from: Some(from), .. } => {
+            (claim, format!("the data on {from}"))
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "{claim} will continue with {source}. If the claim has other files now, its pods restart without them, and those \
+         files stay on their node until you delete them."
+    ))
+}
+
+pub(crate) async fn run(
+    command: &VolumeSubcommand,
+    socket: &Path,
+    as_json: bool,
+    confirmation: Confirmation,
+) -> Result<()> {
+    if let Some(loss) = describe_loss(command) {
+        confirm_destruction(confirmation, &loss)?;
+    }
     let request = match command {
+        VolumeSubcommand::Undelete { claim, from } => {
+            VolumeRequest::Undelete { claim: claim.clone(), from: from.clone() }
+        }
+        VolumeSubcommand::Erase { deleted } => return deleted::erase(deleted, socket, confirmation).await,
         VolumeSubcommand::Ls => return list_volumes(socket, as_json).await,
         VolumeSubcommand::Move { claim, node } => {
             VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
@@ -208,6 +255,12 @@ fn format_list(list: &VolumeList) -> Vec<String> {
     };
     let header = ["CLAIM", "NODE", "USED", "LIMIT", "COPY", "VERIFIED", "PROBLEM"].map(str::to_owned);
     let mut lines = align_columns([header].into_iter().chain(list.volumes.iter().map(format_row)));
+    if !list.deleted.is_empty() {
+        lines.extend(
+            ["", "Deleted volumes, which a node erases earlier if it needs the space:"].map(str::to_owned),
+        );
+        lines.extend(deleted::format_table(&list.deleted));
+    }
     if !list.other_data.is_empty() {
         lines.extend(["", "Other data, which stays until you delete it on its node:"].map(str::to_owned));
         lines.extend(align_columns(list.other_data.iter().map(|data| {
@@ -225,6 +278,11 @@ fn format_list(list: &VolumeList) -> Vec<String> {
                 data.warning.clone().unwrap_or_default(),
             ]
         })));
+    }
+    if !list.deleted.is_empty() || list.other_data.iter().any(|data| data.former_claim.is_some()) {
+        let advice = "`kube-config volume undelete CLAIM` brings back the data of a deleted claim, and \
+              `kube-config volume erase CLAIM` erases it.";
+        lines.extend(["", advice].map(str::to_owned));
     }
     let commands: Vec<String> =
         list.other_data.iter().flat_map(|data| &data.commands).map(|line| format!("  {line}")).collect();

@@ -1,0 +1,96 @@
+//! The data of a deleted claim comes back without a backup.
+
+// Package registries offer helm for this architecture only.
+#![cfg(target_arch = "x86_64")]
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::{Value, json};
+use tests::{CommandOutput, TestCluster};
+
+use super::{application_manifest, database_pod_spec, list_volumes, read_database_check, wait_for_list};
+
+#[track_caller]
+fn run_helm(cluster: &TestCluster, arguments: &str) {
+    let mut command = std::process::Command::new(tests::repository_root().join("out/clients/helm"));
+    command
+        .args(arguments.split(' '))
+        .args(["--kubeconfig", "kubeconfig"])
+        .current_dir(cluster.host_directory());
+    let output = CommandOutput::from(command.output().expect("helm starts"));
+    assert_eq!(output.code, 0, "helm {arguments}\n{}{}", output.stdout, output.stderr);
+}
+
+fn write_chart(cluster: &TestCluster) {
+    let chart = cluster.host_directory().join("chart");
+    std::fs::create_dir_all(chart.join("templates")).expect("a directory");
+    let manifest = application_manifest(&json!({"bramble.io/copy-interval": "5s"}), &database_pod_spec());
+    let description = json!({"apiVersion": "v2", "name": "db", "version": "1.0.0"});
+    for (name, content) in [
+        ("Chart.yaml", &description),
+        ("templates/claim.yaml", &manifest["items"][0]),
+        ("templates/app.yaml", &manifest["items"][1]),
+    ] {
+        std::fs::write(chart.join(name), format!("{content:#}")).expect("a file");
+    }
+}
+
+fn wait_for_status(cluster: &TestCluster, condition: &str, is_met: impl Fn(&Value) -> bool) {
+    cluster.wait_until_ok(condition, |cluster| {
+        let text = cluster.try_run(1, "curl -s localhost:8080/api/status").stdout;
+        serde_json::from_str(&text).is_ok_and(|status| is_met(&status)).then_some(()).ok_or(text)
+    });
+}
+
+fn reports_earlier_data(status: &Value) -> bool {
+    let mut problems = status["problems"]["items"].as_array().into_iter().flatten();
+    problems.any(|problem| problem["id"].as_str().is_some_and(|id| id.contains("EarlierDataExists")))
+}
+
+#[test]
+fn database_has_its_rows_back_after_helm_uninstall() {
+    let cluster = TestCluster::start("volume-undelete", "--nodes 3");
+    write_chart(&cluster);
+    cluster.run(1, "kubectl cordon node1 node3");
+    run_helm(&cluster, "install db ./chart");
+    assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
+    cluster.run(1, "kubectl uncordon node3 && kubectl cordon node2");
+    wait_for_list(&cluster, "the volume has a copy", |list| {
+        list.volumes[0].copy.as_ref().is_some_and(|copy| copy.age_seconds.is_some())
+    });
+    run_helm(&cluster, "uninstall db");
+    wait_for_list(&cluster, "the directory and the copy are kept", |list| {
+        list.volumes.is_empty() && list.deleted.len() == 2
+    });
+
+    // The new claim starts empty on another node.
+    run_helm(&cluster, "install db ./chart");
+    assert_eq!(read_database_check(&cluster, "node3"), [0, 0]);
+    cluster.wait_for_event("data", "EarlierDataExists");
+    wait_for_status(&cluster, "the page shows the earlier data", |status| {
+        reports_earlier_data(status) && status["deletedVolumes"]["items"][0]["name"] == "data"
+    });
+    cluster.run(1, "kubectl exec deploy/app -- touch /data/new && kubectl uncordon node2");
+    cluster.run(3, "kube-config volume undelete default/data");
+    let rows = read_database_check(&cluster, "node2");
+    assert!(rows.iter().all(|count| *count > 0), "{rows:?}");
+    cluster.run(2, "cd /var/lib/bramble/volumes && ls .replaced/*/new && ! ls pvc-*/new");
+    wait_for_status(&cluster, "the problem has ended", |status| !reports_earlier_data(status));
+    cluster.run(1, "kube-config volume erase default/data");
+    assert!(list_volumes(&cluster).unwrap().deleted.is_empty());
+
+    // The data also comes back before its claim does.
+    run_helm(&cluster, "uninstall db");
+    cluster.run(1, "kube-config volume undelete data");
+    run_helm(&cluster, "install db ./chart");
+    assert!(read_database_check(&cluster, "node2")[0] > rows[0]);
+
+    let (volumes, name) =
+        (cluster.api::<PersistentVolume>(), list_volumes(&cluster).unwrap().volumes.remove(0).volume);
+    cluster.run(1, "kubectl annotate storageclass local-path bramble.io/keep-deleted=false");
+    volumes.wait_for(&name, "follows its class", |volume| {
+        volume.metadata.annotations.iter().any(|map| map.contains_key("bramble.io/keep-deleted"))
+    });
+    run_helm(&cluster, "uninstall db");
+    volumes.wait_for_deletion(&name);
+    assert_eq!(cluster.run(2, &format!("find /var/lib/bramble/volumes -maxdepth 2 -name '{name}*'")), "");
+}
