@@ -161,9 +161,6 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path, confirmation: Confir
     let keys = TrustedKeys::load_directory(&args.keys)
         .context("to upgrade cards, this node needs the public key of their updates")?;
     let info = request_agent_info(socket).await?;
-    if !info.role.is_in_cluster() {
-        bail!("this node is in no cluster");
-    }
     let options = ManualUpgradeOptions {
         local_node: info.node,
         voters: info.voters,
