@@ -78,10 +78,12 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     let lan_address = format!("{}.1", node1_address.rsplit_once('.').expect("an address").0);
     let error = cluster.expect_failure(3, &format!("kube-config enable-worker {lan_address}"));
     assert!(error.contains("not a Bramble master"), "{error}");
-    // A node can also join through a node that is not the master.
+    // A node can also join through a node that is not the master, with a token from that node.
     let node2_address = cluster.node_address(2);
     cluster.run(3, &format!("echo '{node2_address} second.home' >> /etc/hosts"));
-    let output = cluster.run(3, "kube-config enable-worker second.home");
+    cluster.wait_for_healthy_agent(2);
+    let token = cluster.run(2, "kube-config token");
+    let output = cluster.run(3, &format!("kube-config enable-worker second.home --token {}", token.trim()));
     assert!(output.contains(&format!("Using master ip: {node2_address}")), "{output}");
     cluster.wait_for_ready_nodes(1, 3);
     cluster.run(3, "kube-config disable-node");

@@ -63,11 +63,32 @@ fn check_failed_voter_is_replaced(cluster: &TestCluster) {
     ));
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
     assert_eq!(cluster.wait_for_agent(1, "runs", |_| true).voters, ["node1", "node2", "node3"]);
+    check_cluster_commands_without_replica(cluster, 4);
     let (_, failed_node) = cluster.two_followers();
     let other_node = if failed_node == 2 { 3 } else { 2 };
     cluster.run_node_actions(failed_node, "--kill");
     wait_for_voters(cluster, [1, other_node, 4]);
     cluster.run(1, "kubectl create configmap after-replacement");
+}
+
+fn check_cluster_commands_without_replica(cluster: &TestCluster, node: usize) {
+    cluster.wait_for_healthy_agent(node);
+    for command in [
+        "token",
+        "kubeconfig --print > printed && kubectl --kubeconfig printed --context bramble-node get secrets",
+        "upgrade --window",
+        "notify",
+        "addons",
+        "auto-backup",
+        "cluster-address",
+        "volume ls",
+        "kubeconfig && kubectl get secrets",
+    ] {
+        cluster.run(node, &format!("kube-config {command}"));
+    }
+    // Only the leader can give this answer.
+    let error = cluster.expect_failure(node, "kube-config revoke-node node9");
+    assert!(error.contains("node9"), "{error}");
 }
 
 /// Waits until a node stores the state again, with a new Raft id.

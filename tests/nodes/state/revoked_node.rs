@@ -62,6 +62,10 @@ fn certificate_of_a_revoked_node_is_refused_at_each_port() {
         cluster.wait_for_stdout(2, &command(request), request.answer_to_member);
     }
 
+    for command in ["token", "kubeconfig", "kubeconfig --print", "rotate-keys", "upgrade --window"] {
+        let error = cluster.expect_failure(2, &format!("kube-config {command}"));
+        assert!(error.contains("added with --no-vote"), "{command}: {error}");
+    }
     check_volumes_do_not_move_to_node2(&cluster);
     cluster.run(1, "kube-config revoke-node node2");
     for request in &REQUESTS {

@@ -47,7 +47,7 @@ pub(super) async fn list_objects(kubeconfig: &Path) -> Vec<(&'static str, Result
 
 async fn list_summaries(kubeconfig: &Path, list: &ObjectList) -> Result<Value> {
     if !kubeconfig.exists() {
-        bail!("this node has no kubeconfig, which `kube-config kubeconfig` writes on voters");
+        bail!("this node has no kubeconfig, which `kube-config kubeconfig` writes");
     }
     let client = api_client::client_from_kubeconfig(kubeconfig)?;
     let request = Request::get(list.path).body(Vec::new())?;
