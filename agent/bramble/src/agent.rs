@@ -1,16 +1,15 @@
 //! The agent of a node. It runs the node's services while the node is in a cluster, and executes the commands
 //! of `kube-config`.
 
-mod address_commands;
 pub(crate) mod admin_socket;
 mod backup_commands;
 mod data_gate;
 mod disable_node;
 mod node_info;
 mod node_shutdown;
-mod notify_commands;
 pub(crate) mod runner;
 mod service_commands;
+mod settings_commands;
 mod volume_access;
 
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +54,9 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct NodeAgent {
+    /// Only the values of the file. The services of the node also get the values of `settings`.
     config: Arc<AgentConfig>,
+    settings: Arc<settings_sync::NodeSettings>,
     files: NodeFiles,
     runtime: Arc<LibcontainerRuntime>,
     /// Held while the node starts, joins or leaves, so that only one of these happens at a time.
@@ -80,6 +81,7 @@ impl NodeAgent {
     pub fn new(config: Arc<AgentConfig>, runtime: Arc<LibcontainerRuntime>) -> Self {
         let files = NodeFiles::new(&config.data_dir).with_kubeconfig_copy(Path::new(ROOT_KUBECONFIG));
         Self {
+            settings: settings_sync::NodeSettings::load(&config.data_dir, config.shared_values.clone()),
             config,
             files,
             runtime,
@@ -277,7 +279,8 @@ impl NodeAgent {
     ) -> Result<RunningNode> {
         self.files.activate_pending_store(state.member.id)?;
         let start_config = NodeStartConfig {
-            config: self.config.clone(),
+            config: Arc::new(self.config.for_start(&self.settings).await),
+            settings: self.settings.clone(),
             runtime: self.runtime.clone(),
             image_sharing: self.runtime.image_sharing(),
             files: self.files.clone(),
@@ -349,12 +352,12 @@ impl NodeAgent {
             .context("--cluster-address")?;
         let fixed_address = options.address.map(|address| node_address::fix_address(&self.config, address));
         let settings = self.choose_cluster_settings(&options, progress).await?;
-        self.files.delete_cluster_files()?;
+        self.delete_cluster_files()?;
         let result = self.bootstrap_cluster(address, fixed_address, settings, ports).await;
         let node = match result {
             Ok(node) => node,
             Err(error) => {
-                self.files.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
+                self.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
                 return Err(error);
             }
         };
@@ -368,12 +371,14 @@ impl NodeAgent {
             .wait_until_api_is_ready()
             .await
             .context("the cluster was created, but cannot be used yet")?;
+        self.wait_for_settings_object().await?;
         if let Some(cluster_address) = options.cluster_address {
-            address_commands::set_cluster_address(&running_node, Some(cluster_address)).await.context(
+            let request = agent_socket::FloatingAddressRequest::SetClusterAddress(Some(cluster_address));
+            let addresses = self.run_floating_address_command(request).await.context(
                 "the cluster was created, but its address does not work: see kube-config cluster-address",
             )?;
             progress.report(format!("Cluster address: {cluster_address}"));
-            if let Some(warning) = address_commands::check_router(address).await {
+            if let Some(warning) = addresses.warning {
                 progress.report(format!("warning: {warning}"));
             }
         }
@@ -500,18 +505,21 @@ impl NodeAgent {
         if is_rejoining {
             self.files.set_membership_aside()?;
         } else {
-            self.files.delete_cluster_files()?;
+            self.delete_cluster_files()?;
         }
         let node = match self.finish_join(join_response, key, fixed_address, ports).await {
             Ok(node) => node,
             Err(error) if is_rejoining => return Err(error),
             Err(error) => {
-                self.files.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
+                self.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
                 return Err(error);
             }
         };
         progress.report(format!("{} ({address}) is a member of the cluster", node.state.member.name));
         self.set_running(node).log_with_leader("joined cluster", started_at.elapsed());
+        self.adopt_cluster_settings()
+            .await
+            .context("the node has joined, but cannot start with the cluster's settings yet")?;
         Ok("Kubernetes worker services enabled".to_owned())
     }
 

@@ -1,6 +1,7 @@
 //! The node's configuration, `/etc/bramble/config.toml`. Every setting has a default.
 
 pub(crate) mod dns_settings;
+mod shared_keys;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -105,6 +106,9 @@ pub struct AgentConfig {
     pub devices: BTreeMap<String, kubelet::NamedDevice>,
     /// Settings of image registries by host.
     pub registries: BTreeMap<String, ImageRegistryConfig>,
+    /// The keys that the file sets and that the object ClusterSettings also has.
+    #[serde(skip)]
+    pub shared_values: cluster_settings::SettingValues,
 }
 
 /// The settings of one image registry.
@@ -169,6 +173,7 @@ impl Default for AgentConfig {
             builtin_devices: kubelet::BuiltinDeviceKind::ALL.into(),
             devices: BTreeMap::new(),
             registries: BTreeMap::new(),
+            shared_values: cluster_settings::SettingValues::default(),
         }
     }
 }
@@ -184,8 +189,10 @@ impl AgentConfig {
                     .with_context(|| format!("cannot read the configuration file {}", path.display()));
             }
         };
-        let config: Self = toml::from_str(&text)
+        let mut config: Self = toml::from_str(&text)
             .with_context(|| format!("the configuration file {} is not valid", path.display()))?;
+        let read_text = |path: &str| text_file::read_text(Path::new(path)).ok();
+        config.shared_values = settings_sync::read_file_values(&toml::from_str(&text)?, read_text);
         validate_node_name(&config.node_name_or_hostname())?;
         config.baked_join_token()?;
         validate_tls_san(&config.tls_san).context("tls_san in /etc/bramble/config.toml")?;

@@ -8,7 +8,9 @@
 //!
 //! Older agents do not report what they have applied, so this test cannot use `wait_until_caught_up`.
 
-use std::path::PathBuf;
+mod settings;
+
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
@@ -16,13 +18,22 @@ use tests::TestCluster;
 use super::object_writer::ObjectWriter;
 use crate::state::certificates::wait_for_strictly_valid_certificates;
 
-/// Installs the agent under test on a node, and restarts the node's agent.
+fn old_agent_path() -> PathBuf {
+    std::env::var_os("BRAMBLE_OLD_BIN").expect("BRAMBLE_OLD_BIN names an older agent").into()
+}
+
 fn upgrade_agent(cluster: &TestCluster, node: usize) {
-    let new_agent = cluster.host_directory().join(format!("n{node}/disk/root/new-bramble"));
-    std::fs::copy(tests::agent_path(), new_agent).expect("the agent can be copied");
-    cluster.run(node, "mount --bind /root/new-bramble /usr/lib/bramble/bramble");
+    install_agent(cluster, node, &tests::agent_path());
+}
+
+/// Installs an agent on a node, and restarts the node's agent.
+fn install_agent(cluster: &TestCluster, node: usize, agent: &Path) {
+    let path = cluster.run(node, "mktemp /root/bramble.XXXXXX").trim().to_owned();
+    std::fs::copy(agent, cluster.host_directory().join(format!("n{node}/disk{path}")))
+        .expect("the agent can be copied");
+    cluster.run(node, &format!("mount --bind {path} /usr/lib/bramble/bramble"));
     cluster.run_node_actions(node, "--restart-agent");
-    cluster.wait_for_success(node, "cmp /proc/$(cat /run/agent.pid)/exe /root/new-bramble");
+    cluster.wait_for_success(node, &format!("cmp /proc/$(cat /run/agent.pid)/exe {path}"));
     cluster.wait_for_healthy_agent(node);
 }
 
@@ -72,9 +83,7 @@ fn supported_log_format(cluster: &TestCluster, node: usize) -> Option<String> {
 #[test]
 #[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --full"]
 fn rolling_upgrade_loses_no_writes() {
-    let old_agent =
-        PathBuf::from(std::env::var_os("BRAMBLE_OLD_BIN").expect("BRAMBLE_OLD_BIN names an older agent"));
-    let cluster = &TestCluster::start("versions", &format!("--nodes 3 --bin {}", old_agent.display()));
+    let cluster = &TestCluster::start("versions", &format!("--nodes 3 --bin {}", old_agent_path().display()));
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
     cluster.copy_kubeconfig_to(3);

@@ -7,5 +7,6 @@ mod damaged_state;
 mod old_node;
 mod revoked_node;
 mod security;
+pub mod settings;
 mod slips;
 mod store_space;

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum NotifyRequest {
     Show,
+    /// Sends a test message to the stored URL.
+    Test,
     /// Without a format, the agent derives it from the URL.
     SetDestination {
         url: String,

@@ -3,9 +3,11 @@
 mod commands;
 mod connections;
 mod runs;
+mod settings_section;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use agent_socket::{AutoBackupRequest, AutoBackupResponse, BackupSnapshot, ProgressReporter};
 use api_client::ApiClient;
@@ -49,6 +51,8 @@ pub struct BackupService {
     repository_lock: Mutex<()>,
     /// Ends backups and checks. They can take days, and a restore or a new target must not wait for them.
     interruption: Notify,
+    /// True after the object ClusterSettings has set a target, whose first backup begins without a delay.
+    has_new_target: AtomicBool,
 }
 
 impl BackupService {
@@ -63,6 +67,7 @@ impl BackupService {
             volumes,
             repository_lock: Mutex::default(),
             interruption: Notify::new(),
+            has_new_target: AtomicBool::new(false),
         })
     }
 

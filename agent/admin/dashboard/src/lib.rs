@@ -52,7 +52,13 @@ pub struct DashboardConfig {
     /// The version of the agent.
     pub version: String,
     /// Whether users can see the pages without signing in. Logs always need a token.
-    pub allows_anonymous: bool,
+    pub allows_anonymous: watch::Receiver<bool>,
+}
+
+impl DashboardConfig {
+    fn is_open(&self) -> bool {
+        *self.allows_anonymous.borrow()
+    }
 }
 
 /// Appends the metrics of other parts of the agent.

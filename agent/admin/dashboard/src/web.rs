@@ -105,7 +105,7 @@ async fn require_permission(
     request: Request,
     next: Next,
 ) -> Response {
-    if state.config.allows_anonymous {
+    if state.config.is_open() {
         return next.run(request).await;
     }
     let permission = match request.uri().path() {

@@ -54,6 +54,7 @@ impl TrialCluster {
         server.bootstrap().await?;
         let client = server.in_process_client(User::admin());
         manifests::apply_builtin_definitions(&client).await?;
+        cluster_settings::ensure_definition(&client).await?;
         ingress::create_ingress_class(&client).await?;
         Ok(Self { server, client, _leadership: leadership })
     }

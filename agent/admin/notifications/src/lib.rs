@@ -6,16 +6,22 @@
 //!
 //! The agent saves what was sent after it was sent. A power loss between these steps repeats a message, and loses none.
 
+mod command;
 mod delivery;
 mod message;
 mod outage_notifier;
 mod problem_notifier;
 mod secret_url;
+mod settings;
 #[cfg(test)]
 mod simulation;
 
+pub use command::run_notify_command;
 pub use delivery::{DeliveryError, send_heartbeat, send_notification};
 pub use message::Notification;
 pub use outage_notifier::{OutageNotifier, OutageReport};
 pub use problem_notifier::{NotificationRecord, ProblemNotifier};
 pub use secret_url::{InvalidUrlError, SecretUrl};
+pub use settings::{
+    NotificationDestination, NotificationSection, NotificationSettings, NotifyError, SETTINGS_STORE_KEY,
+};

@@ -19,6 +19,7 @@ mod request_authorizer;
 mod resource_quota;
 mod runtime_class;
 mod service_account;
+mod settings_object;
 mod storage_protection;
 mod webhooks;
 
@@ -94,6 +95,7 @@ fn ordered_plugins(
         ("CertificateSubjectRestriction", Box::new(certificates::CertificateSubjectRestriction)),
         ("DefaultIngressClass", Box::new(default_classes::DefaultIngressClass)),
         ("PodResizeValidator", Box::new(pod_resize::PodResizeValidator)),
+        (ALWAYS, Box::new(settings_object::SettingsValidation)),
         ("MutatingAdmissionPolicy", Box::new(policies::MutatingPolicies::default())),
         ("MutatingAdmissionWebhook", Box::new(webhooks::MutatingWebhooks(Arc::clone(webhook_client)))),
         ("ValidatingAdmissionPolicy", Box::new(policies::ValidatingPolicies::default())),

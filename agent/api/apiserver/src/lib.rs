@@ -13,6 +13,7 @@
 //! CustomResourceDefinition, is done by controllers.
 
 mod admission;
+mod audit_policy;
 mod authorization;
 mod bootstrap;
 mod config;

@@ -155,7 +155,7 @@ impl NodeAgent {
             "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. {advice}"
         );
         let ports = NodeListeners::bind_all(&self.config)?;
-        self.files.delete_cluster_files()?;
+        self.delete_cluster_files()?;
         let node = RestoringNode {
             name,
             key: cluster::pki::generate_private_key()?,
@@ -172,10 +172,11 @@ impl NodeAgent {
         match start.await {
             Ok(node) => drop(self.set_running(node)),
             Err(error) => {
-                self.files.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
+                self.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
                 return Err(error);
             }
         }
+        self.adopt_cluster_settings().await?;
         self.finish_restore(started_at, progress).await
     }
 

@@ -76,7 +76,7 @@ impl NodeAgent {
         }
         self.stop_node_and_remove_pods(progress).await;
         self.remove_networking(progress).await;
-        self.files.delete_cluster_files()?;
+        self.delete_cluster_files()?;
         if let (LeaveOutcome::Left { are_images_copied }, None) = (outcome, last_state) {
             state_copies::delete_all_copies(&self.files.state_copies_directory())?;
             if are_images_copied {

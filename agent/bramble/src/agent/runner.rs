@@ -53,6 +53,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
         result = admin_socket::serve_admin_api(agent.clone(), socket) => result?,
         () = agent.data_release_request.notified() => is_data_moving = true,
         Err(error) = data_gate::watch_data_disk(&config) => return Err(error),
+        () = agent.follow_registry_settings() => {}
         () = agent.keep_node_running() => {}
         () = notify_systemd_watchdog() => {}
         result = process::wait_for_stop_signal() => result?,

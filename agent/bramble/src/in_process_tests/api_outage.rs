@@ -343,7 +343,7 @@ async fn recover_from_outage(sends_http_410: bool) {
     let config = dashboard::DashboardConfig {
         node_name: "node1".into(),
         version: "test".into(),
-        allows_anonymous: true,
+        allows_anonymous: tokio::sync::watch::channel(true).1,
     };
     let sources = dashboard::DashboardSources {
         client: remote.new_client(),

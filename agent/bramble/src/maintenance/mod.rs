@@ -2,5 +2,6 @@
 
 pub(crate) mod backups;
 pub(crate) mod notifier;
+pub(crate) mod settings;
 mod store_waits;
 pub(crate) mod update_window;

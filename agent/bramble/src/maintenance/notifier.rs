@@ -1,8 +1,6 @@
 //! Connects the state machines of the crate `notifications` to this node's replica, the list of problems and the other
 //! nodes. While notifications are off, it only waits for a change of one key in the replica.
 
-pub(crate) mod settings;
-
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::path::PathBuf;
@@ -18,8 +16,9 @@ use dashboard::ProblemFinder;
 use futures::future::join_all;
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
 use notifications::{
-    DeliveryError, Notification, NotificationRecord, OutageNotifier, OutageReport, ProblemNotifier,
-    SecretUrl, send_heartbeat, send_notification,
+    DeliveryError, Notification, NotificationDestination, NotificationRecord, NotificationSettings,
+    OutageNotifier, OutageReport, ProblemNotifier, SETTINGS_STORE_KEY, SecretUrl, send_heartbeat,
+    send_notification,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -27,7 +26,6 @@ use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use self::settings::{NotificationDestination, NotificationSettings, SETTINGS_STORE_KEY};
 use super::store_waits::{run_while_leading, wait_for_change};
 use crate::maintenance::update_window::read_installed_update;
 
@@ -153,7 +151,8 @@ impl NotifierTask {
             let run_with_settings = async {
                 if let Some(stored) = stored {
                     let secret = serde_json::from_slice(&stored.value).ok();
-                    let settings = secret.as_ref().and_then(NotificationSettings::from_secret);
+                    let settings: Option<NotificationSettings> =
+                        secret.as_ref().and_then(cluster_settings::parse_settings_secret);
                     let destination = settings.as_ref().and_then(|settings| settings.destination.as_ref());
                     let lead = run_while_leading(self.store_status.clone(), || {
                         self.run_as_leader(settings.as_ref())
@@ -177,7 +176,7 @@ impl NotifierTask {
     async fn run_as_leader(&self, settings: Option<&NotificationSettings>) {
         let reporter = self.faults.add_reporter(Duration::ZERO);
         match settings {
-            Some(NotificationSettings { destination, heartbeat }) => {
+            Some(NotificationSettings { destination, heartbeat, .. }) => {
                 let problems = self.report_problems(destination.as_ref());
                 tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
             }

@@ -23,12 +23,14 @@ use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use ipnet::IpNet;
 use runtime::ContainerRuntime;
+use settings_sync::NodeSettings;
 use store::{Kv, Store};
 use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
 use crate::maintenance::backups::{restic_host, start_backups};
 use crate::maintenance::notifier::OwnOutageReport;
+use crate::maintenance::settings::settings_report_router;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
 use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
@@ -67,6 +69,7 @@ pub struct RunningNode {
     pub pod_path_prober: Arc<PodPathProber>,
     pub service_connections: ServiceConnections,
     pub floating_addresses: FloatingAddresses,
+    pub address_section: Arc<floating_address::AddressSection>,
     client: NodeClient,
     pub control_plane: ControlPlane,
 }
@@ -74,6 +77,7 @@ pub struct RunningNode {
 /// What [`RunningNode::start`] needs.
 pub struct NodeStartConfig {
     pub config: Arc<AgentConfig>,
+    pub settings: Arc<NodeSettings>,
     pub runtime: Arc<dyn ContainerRuntime>,
     pub image_sharing: Arc<runtime::ImageSharing>,
     pub files: NodeFiles,
@@ -87,8 +91,16 @@ pub struct NodeStartConfig {
 impl RunningNode {
     /// Starts all services. `bootstrap` is set if this node creates a new cluster.
     pub async fn start(start_config: NodeStartConfig, bootstrap: Option<ClusterBootstrap>) -> Result<Self> {
-        let NodeStartConfig { config, runtime, image_sharing, files, ports, state, restart_request } =
-            start_config;
+        let NodeStartConfig {
+            config,
+            settings,
+            runtime,
+            image_sharing,
+            files,
+            ports,
+            state,
+            restart_request,
+        } = start_config;
         let control_plane_config = bramble_control_plane::ControlPlaneConfig {
             settings: config.control_plane_settings(),
             files: &files,
@@ -106,6 +118,7 @@ impl RunningNode {
         let starter = NodeStarter {
             floating_addresses: &floating_addresses,
             config: &config,
+            settings: &settings,
             files: &files,
             state: &state,
             plane: &plane,
@@ -143,6 +156,7 @@ impl RunningNode {
         let node_routes = machine_report.into_router().merge(pod_path_prober.clone().router());
         let outage_report = OwnOutageReport::default();
         let node_routes = node_routes.merge(outage_report.clone().into_router());
+        let node_routes = node_routes.merge(settings_report_router(settings.clone()));
         let usage =
             UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
         let (kubelet, volume_copies) = starter.start_kubelet(
@@ -154,6 +168,7 @@ impl RunningNode {
         )?;
         let backups =
             start_backups(&plane, &state.cluster_id, &raft_status, restic_host(&config)?, volume_copies);
+        let address_section = starter.start_settings(backups.clone())?;
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
@@ -177,6 +192,7 @@ impl RunningNode {
             pod_path_prober,
             service_connections,
             floating_addresses,
+            address_section,
             client: plane.client.clone(),
             control_plane: plane,
         })
@@ -277,6 +293,7 @@ impl RunningNode {
 /// What all parts of a node need to start. [`cluster_parts`] and [`workload_parts`] have a method for each part.
 struct NodeStarter<'a> {
     config: &'a Arc<AgentConfig>,
+    settings: &'a Arc<NodeSettings>,
     files: &'a NodeFiles,
     state: &'a NodeMembershipState,
     plane: &'a ControlPlane,

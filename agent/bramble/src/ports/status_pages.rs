@@ -42,6 +42,7 @@ impl NodeMetrics {
 /// The parts of the agent that the status pages show.
 pub struct StatusPageParts<'a> {
     pub config: &'a AgentConfig,
+    pub allows_anonymous: watch::Receiver<bool>,
     pub node_name: String,
     pub client: &'a NodeClient,
     pub tls: &'a NodeTls,
@@ -75,7 +76,7 @@ impl StatusPageParts<'_> {
         let config = DashboardConfig {
             node_name: self.node_name,
             version: KUBERNETES_VERSION.to_owned(),
-            allows_anonymous: self.config.status_page.anonymous,
+            allows_anonymous: self.allows_anonymous,
         };
         let pages = StatusPages::new(config, sources);
         let router = pages.router.layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics));

@@ -2,12 +2,13 @@
 //!
 //! The agent publishes an [`AddressPlan`], and [`run_address_election`] decides with the other nodes of the same link
 //! which of them holds each address. They use neither the API nor Raft for that, so addresses also move while the cluster
-//! has no majority. Nothing is written to disk.
+//! has no majority. Nothing is written to disk. [`AddressSection`] checks and stores the addresses that the owner chooses.
 //!
 //! This is not VRRP, whose nodes both keep an address if they cannot hear each other, and move it whenever an agent
 //! restarts. `docs/internals/network.md` describes the protocol.
 
 mod address_check;
+mod commands;
 mod election;
 mod error;
 mod frames;
@@ -19,6 +20,7 @@ mod message;
 mod neighbours;
 mod plan;
 mod runner;
+mod settings;
 
 pub use address_check::{ensure_addresses_are_free, find_reserved_addresses, find_silent_router};
 pub use error::AddressError;
@@ -27,3 +29,4 @@ pub use link::is_wifi_interface;
 pub use link_sockets::send_gratuitous_arp;
 pub use plan::{AddressKind, AddressPlan, AddressStatus, AddressStatuses, PlannedAddress, Suitability};
 pub use runner::{ElectionConfig, run_address_election};
+pub use settings::{AddressSection, AddressSettingsError};

@@ -103,6 +103,11 @@ impl LibcontainerRuntime {
         self.images.sharing.clone()
     }
 
+    /// Replaces the settings of registries for the next pulls.
+    pub fn set_registries(&self, registries: RegistryConfigs) {
+        *self.images.registries.lock() = registries;
+    }
+
     fn absolute_cgroup_path(&self, path: &str) -> String {
         join_cgroup_path(&self.config.cgroup_root, path)
     }

@@ -23,6 +23,10 @@ pub(crate) const SSH_HOST_VARIABLE: &str = "BRAMBLE_SSH_HOST_KEY";
 const OTHER_VARIABLES: [&str; 5] =
     [REPOSITORY_VARIABLE, PASSWORD_VARIABLE, DISK_VARIABLE, SSH_KEY_VARIABLE, SSH_HOST_VARIABLE];
 
+fn is_known_variable(name: &str) -> bool {
+    OTHER_VARIABLES.contains(&name) || S3_VARIABLES.contains(&name)
+}
+
 /// No variant quotes the key.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryKeyError {
@@ -30,6 +34,8 @@ pub enum RecoveryKeyError {
         "line {0} of the recovery key is not one of the lines `export NAME=VALUE` that Bramble has printed"
     )]
     InvalidLine(usize),
+    #[error("{0} is not a variable of a recovery key")]
+    UnknownVariable(String),
     #[error("{0} is missing or incomplete")]
     MissingVariable(&'static str),
     #[error(
@@ -64,8 +70,7 @@ impl RecoveryKey {
             let line = line.replace(HEADER, "");
             for word in shlex::split(line.trim()).ok_or_else(invalid)?.iter().filter(|word| *word != "export")
             {
-                let is_known =
-                    |(name, _): &(&str, &str)| OTHER_VARIABLES.contains(name) || S3_VARIABLES.contains(name);
+                let is_known = |(name, _): &(&str, &str)| is_known_variable(name);
                 let (name, value) = word.split_once('=').filter(is_known).ok_or_else(invalid)?;
                 key.set(name, value);
             }
@@ -86,6 +91,22 @@ impl RecoveryKey {
     pub fn parse(text: &str) -> Result<Self, RecoveryKeyError> {
         let key = Self::parse_target(text)?;
         key.require(PASSWORD_VARIABLE)?;
+        Ok(key)
+    }
+
+    /// Takes the entries of a Secret. The SSH server of an unchanged target has to keep the key that `present` knows.
+    pub(crate) fn from_variables(
+        variables: BTreeMap<String, String>,
+        present: Option<&Self>,
+    ) -> Result<Self, RecoveryKeyError> {
+        if let Some(name) = variables.keys().find(|name| !is_known_variable(name)) {
+            return Err(RecoveryKeyError::UnknownVariable(name.clone()));
+        }
+        let mut key = Self::parse(&Self(variables).to_text())?;
+        let unchanged = present.filter(|present| present.repository() == key.repository());
+        if let Some(host_key) = unchanged.and_then(|present| present.get(SSH_HOST_VARIABLE)) {
+            key.0.entry(SSH_HOST_VARIABLE.to_owned()).or_insert_with(|| host_key.to_owned());
+        }
         Ok(key)
     }
 

@@ -1,6 +1,7 @@
 //! Where backups go, when they are made, and how many are kept.
 
 use agent_socket::{AutoBackupChanges, BackupRetention};
+use cluster_settings::{BackupsSpec, SettingsSpec};
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
@@ -10,10 +11,14 @@ use serde::{Deserialize, Serialize};
 use super::recovery_key::RecoveryKey;
 use crate::error::{AutoBackupError, Result};
 
+/// The Secret with the [`BackupSettings`].
+pub(crate) const SECRET_NAME: &str = "bramble-backups";
+/// Keeps the recovery key of `kube-config auto-backup enable` while the object turns backups off or names another target.
+pub(crate) const PREVIOUS_SECRET_NAME: &str = "bramble-backups-previous";
 const DEFAULT_TIME: Time = Time::constant(2, 0, 0, 0);
 const DEFAULT_RETENTION: BackupRetention = BackupRetention { daily: 7, weekly: 4, monthly: 6 };
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BackupTarget {
     pub key: RecoveryKey,
     /// The node on which the target was set. It has the disk or the directory, if the target is no server.
@@ -27,7 +32,7 @@ impl BackupTarget {
     }
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackupSchedule {
     pub time: Time,
@@ -35,13 +40,40 @@ pub(crate) struct BackupSchedule {
     pub retention: BackupRetention,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BackupSettings {
     pub target: BackupTarget,
     pub schedule: BackupSchedule,
+    /// The owner's Secret from which the key was copied. Each change by an earlier agent removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+}
+
+/// `settings` is `None` while backups are off.
+pub(crate) fn describe_as_spec(settings: Option<&BackupSettings>) -> SettingsSpec {
+    let backups = settings.map(|BackupSettings { target, schedule, source }| BackupsSpec {
+        enabled: true,
+        secret_name: Some(source.as_deref().unwrap_or(SECRET_NAME).to_owned()),
+        node: target.key.local_path().map(|_| target.node.clone()),
+        time: Some(schedule.time.strftime("%H:%M").to_string()),
+        time_zone: Some(schedule.time_zone.clone()),
+        keep_daily: Some(schedule.retention.daily),
+        keep_weekly: Some(schedule.retention.weekly),
+        keep_monthly: Some(schedule.retention.monthly),
+    });
+    SettingsSpec { backups: Some(backups.unwrap_or_default()), ..SettingsSpec::default() }
 }
 
 impl BackupSchedule {
+    pub(crate) fn from_spec(spec: &BackupsSpec, default_zone: &str) -> Result<Self> {
+        let BackupsSpec { time, time_zone, keep_daily, keep_weekly, keep_monthly, .. } = spec.clone();
+        let time_zone = time_zone.unwrap_or_else(|| default_zone.to_owned());
+        Self::change(
+            None,
+            &AutoBackupChanges { key: None, time, time_zone, keep_daily, keep_weekly, keep_monthly },
+        )
+    }
+
     pub(crate) fn change(present: Option<&Self>, changes: &AutoBackupChanges) -> Result<Self> {
         let invalid = |value: &str, expected| AutoBackupError::InvalidValue(value.to_owned(), expected);
         let (time, time_zone) = match (&changes.time, present) {

@@ -5,11 +5,11 @@ use agent_socket::{
     ProgressReporter,
 };
 use api_client::ResourceApi;
+use cluster_settings::{SettingsSecret, parse_settings_secret};
 use jiff::Timestamp;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use kube_core::ResourceExt;
-use kube_core::params::{DeleteParams, ListParams};
+use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
 use super::BackupService;
@@ -20,10 +20,10 @@ use crate::rules::claims::{ClaimDecision, PlannedClaim};
 use crate::rules::failure::FailureCause;
 use crate::rules::record::BackupRecord;
 use crate::rules::recovery_key::{PASSWORD_VARIABLE, RecoveryKey, SSH_HOST_VARIABLE};
-use crate::rules::settings::{BackupSchedule, BackupSettings, BackupTarget};
+use crate::rules::settings::{
+    BackupSchedule, BackupSettings, BackupTarget, PREVIOUS_SECRET_NAME, SECRET_NAME, describe_as_spec,
+};
 
-const SECRET_NAME: &str = "bramble-backups";
-const SECRET_FIELD: &str = "settings.json";
 /// Where the store has the Secret with the settings.
 pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-backups";
 
@@ -51,11 +51,11 @@ impl BackupService {
             }
         };
         Ok(match request {
-            Command(Status | Disable) if !self.is_enabled() => Value::Null,
+            Command(Status) if !self.is_enabled() => Value::Null,
             Command(Status) => json!(self.describe_status().await?),
             Command(Key) => json!(self.read_settings()?.target.key.to_text()),
             Command(Enable(changes)) => json!(self.change_settings(sender, &changes).await?.to_text()),
-            Command(Disable) => json!(self.disable().await?),
+            Command(Disable) => json!(self.disable_by_command().await?),
             Command(Run) => {
                 json!(self.run_interruptibly(progress, Box::pin(self.back_up(None, progress))).await?)
             }
@@ -69,7 +69,9 @@ impl BackupService {
             }
             ContinueAfterRestore { key, state_saved_at } => {
                 let target = BackupTarget { key, node: sender.to_owned() };
-                self.write_settings(&BackupSettings { target, ..self.read_settings()? }).await?;
+                let present = self.read_settings()?;
+                let source = present.source.filter(|_| present.target.key == target.key);
+                self.write_settings(&BackupSettings { target, schedule: present.schedule, source }).await?;
                 let mut record = BackupRecord::after_restore(Timestamp::now());
                 record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
                 json!(self.write_record(&record).await?)
@@ -83,31 +85,29 @@ impl BackupService {
     /// The error of the parser is left out, because it can quote the password.
     pub(super) fn read_settings(&self) -> Result<BackupSettings> {
         let stored = self.cluster.read_store(SETTINGS_STORE_KEY).ok_or(AutoBackupError::Disabled)?;
-        let parse = || {
-            let secret: Secret = serde_json::from_slice(&stored).ok()?;
-            serde_json::from_slice(&secret.data?.get(SECRET_FIELD)?.0).ok()
-        };
-        Ok(parse().ok_or(FailureCause::InvalidSettings)?)
-    }
-
-    async fn secrets(&self) -> Result<ResourceApi<Secret>> {
-        Ok(ResourceApi::namespaced(self.create_client().await?, "kube-system"))
+        let secret = serde_json::from_slice(&stored).ok();
+        Ok(secret.as_ref().and_then(parse_settings_secret).ok_or(FailureCause::InvalidSettings)?)
     }
 
     async fn write_settings(&self, settings: &BackupSettings) -> Result<()> {
-        let api = self.secrets().await?;
-        let mut secret = api.get_opt(SECRET_NAME).await?.unwrap_or_default();
-        secret.data = Some([(SECRET_FIELD.to_owned(), ByteString(serde_json::to_vec(settings)?))].into());
-        match secret.metadata.name.replace(SECRET_NAME.to_owned()) {
-            Some(_) => api.replace(SECRET_NAME, &secret).await?,
-            None => api.create(&secret).await?,
-        };
-        Ok(())
+        let client = self.create_client().await?;
+        SettingsSecret::read(&client, SECRET_NAME).await?.write(settings).await?;
+        Ok(cluster_settings::change_settings(&client, &describe_as_spec(Some(settings))).await?)
     }
 
     /// A target is stored only after restic has opened it.
     async fn change_settings(&self, sender: &str, changes: &AutoBackupChanges) -> Result<RecoveryKey> {
+        let cluster_zone = cluster_settings::read_settings(&self.create_client().await?).await?.time_zone;
+        let changes = &AutoBackupChanges {
+            time_zone: cluster_zone.unwrap_or_else(|| changes.time_zone.clone()),
+            ..changes.clone()
+        };
         let present = self.read_settings();
+        let source = present
+            .as_ref()
+            .ok()
+            .and_then(|present| present.source.clone())
+            .filter(|_| changes.key.is_none());
         let schedule =
             BackupSchedule::change(present.as_ref().ok().map(|present| &present.schedule), changes)?;
         let target = match &changes.key {
@@ -117,13 +117,13 @@ impl BackupService {
             }
             None => present?.target,
         };
-        let settings = BackupSettings { target, schedule };
+        let settings = BackupSettings { target, schedule, source };
         self.write_settings(&settings).await?;
         Ok(settings.target.key)
     }
 
     /// Completes the target's key with the password and the key of its SSH server.
-    async fn open_target(
+    pub(super) async fn open_target(
         &self,
         mut target: BackupTarget,
         present_key: Option<RecoveryKey>,
@@ -148,11 +148,24 @@ impl BackupService {
         Ok(target)
     }
 
-    async fn disable(&self) -> Result<Option<String>> {
-        let key = self.read_settings().ok().map(|settings| settings.target.key.to_text());
+    /// Returns the recovery key, of which the cluster keeps no copy of its own.
+    async fn disable_by_command(&self) -> Result<Option<String>> {
+        let client = self.create_client().await?;
+        let previous = SettingsSecret::read(&client, PREVIOUS_SECRET_NAME).await?;
+        let settings = self.read_settings().ok().or_else(|| previous.parse());
+        if self.is_enabled() {
+            self.disable().await?;
+        }
+        cluster_settings::change_settings(&client, &describe_as_spec(None)).await?;
+        if settings.as_ref().is_some_and(|settings| settings.source.is_none()) {
+            previous.delete().await?;
+        }
+        Ok(settings.map(|settings| settings.target.key.to_text()))
+    }
+
+    pub(super) async fn disable(&self) -> Result<()> {
         self.forget_results().await?;
-        self.secrets().await?.delete(SECRET_NAME, &DeleteParams::default()).await?;
-        Ok(key)
+        Ok(SettingsSecret::read(&self.create_client().await?, SECRET_NAME).await?.delete().await?)
     }
 
     async fn forget_results(&self) -> Result<()> {
@@ -173,7 +186,7 @@ impl BackupService {
     }
 
     async fn describe_status(&self) -> Result<AutoBackupStatus> {
-        let (BackupSettings { target, schedule }, record) = (self.read_settings()?, self.read_record());
+        let (BackupSettings { target, schedule, .. }, record) = (self.read_settings()?, self.read_record());
         let describe_claim = |PlannedClaim { name, saved_at, decision }| ClaimBackupStatus {
             claim: name,
             saved_at: saved_at.map(Timestamp::as_second),

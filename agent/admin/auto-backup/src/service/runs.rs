@@ -1,6 +1,7 @@
 //! The leader makes the backups and the checks that are due, and records their results.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use agent_socket::ProgressReporter;
@@ -24,7 +25,7 @@ use crate::rules::record::{BackupPeriod, BackupRecord};
 use crate::rules::settings::{BackupSettings, BackupTarget};
 use crate::rules::snapshots::SnapshotOrigin;
 
-const RECORD_STORE_KEY: &str = "/bramble/backups";
+pub(super) const RECORD_STORE_KEY: &str = "/bramble/backups";
 /// A timer for the due time would miss a correction of the clock. The poll reads nothing from the card.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// After a power cut, a missed backup waits until the other nodes, the applications and the NAS have started.
@@ -38,7 +39,10 @@ impl BackupService {
         loop {
             tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
             let Some(period) = self.find_due_period() else { continue };
-            let lateness = period.now.duration_since(period.due_at).unsigned_abs();
+            let lateness = match self.has_new_target.swap(false, Ordering::Relaxed) {
+                true => Duration::ZERO,
+                false => period.now.duration_since(period.due_at).unsigned_abs(),
+            };
             if started_at.elapsed() >= lateness.min(START_DELAY)
                 && let Err(error) =
                     self.run_interruptibly(&ProgressReporter::silent(), Box::pin(self.run_due_work())).await
@@ -185,7 +189,8 @@ impl BackupService {
     }
 
     pub(super) async fn check_and_prune(&self) -> Result<()> {
-        let (BackupSettings { target, schedule }, mut record) = (self.read_settings()?, self.read_record());
+        let (BackupSettings { target, schedule, .. }, mut record) =
+            (self.read_settings()?, self.read_record());
         let passed_checks = record.passed_checks;
         let check = async {
             self.remove_stale_locks(&target).await?;

@@ -75,7 +75,7 @@ async fn check_token(state: &HandlerState, token: &str) -> Result<(), String> {
     if !is_token(token) {
         return Err("This is not a token.".to_owned());
     }
-    let result = match state.config.allows_anonymous {
+    let result = match state.config.is_open() {
         true => state.token_client.verify_token(token).await.map(|()| true),
         false => state.token_client.has_permission(token, RequiredPermission::ListAllPods).await,
     };

@@ -80,11 +80,12 @@ pub(crate) fn event_stream_response(state: &HandlerState) -> Response {
         let event = event_stream.next().await?;
         Some((Ok::<_, Infallible>(event), event_stream))
     });
-    let allows_anonymous = state.config.allows_anonymous;
+    let (is_open, mut allows_anonymous) = (state.config.is_open(), state.config.allows_anonymous.clone());
     let stream = stream.take_until(async move {
-        match allows_anonymous {
-            true => pending::<()>().await,
-            false => sleep(MAX_SIGNED_IN_DURATION).await,
+        if !is_open {
+            sleep(MAX_SIGNED_IN_DURATION).await;
+        } else if allows_anonymous.wait_for(|is_allowed| !is_allowed).await.is_err() {
+            pending::<()>().await;
         }
     });
     Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)).into_response()

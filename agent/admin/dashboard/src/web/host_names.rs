@@ -36,7 +36,7 @@ pub(crate) async fn refuse_foreign_host(
 ) -> Response {
     // A browser sends no session to a foreign name, so pages that need a token are safe. Prometheus may know a node
     // by any name, and the metrics have no text of objects.
-    if !state.config.allows_anonymous || request.uri().path() == "/metrics" {
+    if !state.config.is_open() || request.uri().path() == "/metrics" {
         return next.run(request).await;
     }
     let authority = match request.headers().get(header::HOST) {

@@ -80,7 +80,10 @@ async fn token_is_requested_without_encryption_only_after_the_user_chose_that() 
 
 #[tokio::test(start_paused = true)]
 async fn anonymous_access_can_be_disabled() {
-    let dashboard = test_dashboard_with(DashboardConfig { allows_anonymous: false, ..test_config() });
+    let dashboard = test_dashboard_with(DashboardConfig {
+        allows_anonymous: tokio::sync::watch::channel(false).1,
+        ..test_config()
+    });
     let status = async |path: &str, headers: &[(&str, &str)]| {
         let response = dashboard.send_request_with(Method::GET, path, headers, "").await;
         response.status().as_u16()
@@ -107,12 +110,15 @@ async fn anonymous_access_can_be_disabled() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_that_needs_a_token_ends_after_some_minutes() {
-    let read_to_end = async |allows_anonymous| {
+    let read_to_end = async |is_open, stays_open| {
+        let (setting, allows_anonymous) = tokio::sync::watch::channel(is_open);
         let dashboard = test_dashboard_with(DashboardConfig { allows_anonymous, ..test_config() });
         let mut stream = dashboard.open_event_stream_with(&[("authorization", "Bearer reader-token")]).await;
+        setting.send_replace(stays_open);
         let rest = async { while stream.next_section().await.is_some() {} };
         timeout(Duration::from_secs(600), rest).await
     };
-    assert!(read_to_end(false).await.is_ok());
-    assert!(read_to_end(true).await.is_err());
+    assert!(read_to_end(false, false).await.is_ok());
+    assert!(read_to_end(true, false).await.is_ok());
+    assert!(read_to_end(true, true).await.is_err());
 }

@@ -281,7 +281,11 @@ impl UsageSource for FakeMachines {
 }
 
 pub fn test_config() -> DashboardConfig {
-    DashboardConfig { node_name: "pi-102".into(), version: "v1.36.0".into(), allows_anonymous: true }
+    DashboardConfig {
+        node_name: "pi-102".into(),
+        version: "v1.36.0".into(),
+        allows_anonymous: tokio::sync::watch::channel(true).1,
+    }
 }
 
 /// A Raft group of three voters with a leader.

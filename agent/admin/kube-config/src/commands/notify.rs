@@ -12,7 +12,7 @@ use crate::output::json::print_json;
 
 #[derive(Debug, Args)]
 pub struct NotifyArgs {
-    /// The URL of an ntfy topic or a webhook, or - to read it from standard input.
+    /// The URL of an ntfy topic or a webhook, or - to read it from standard input. test sends a message to the stored URL.
     #[arg(group = "change")]
     url: Option<String>,
     /// What the URL receives, if its path does not show that.
@@ -31,6 +31,7 @@ pub struct NotifyArgs {
 
 pub async fn run(args: &NotifyArgs, socket: &Path, json: bool) -> Result<()> {
     let request = match args {
+        NotifyArgs { url: Some(word), .. } if word == "test" => NotifyRequest::Test,
         NotifyArgs { url: Some(url), format, .. } => {
             let format = format.as_deref().map(|name| serde_json::from_value(name.into())).transpose()?;
             NotifyRequest::SetDestination { url: read_url(url)?, format }

@@ -9,14 +9,14 @@
 
 mod event;
 mod log;
-mod policy;
 
+pub use crate::audit_policy::{AuditPolicy, AuditPolicyError};
 pub(super) use event::{AUDIT_ID_HEADER, audit_attributes, audit_id};
 pub use log::AuditLogLimits;
-pub use policy::{AuditPolicy, AuditPolicyError};
 
 use super::encoding::request_body;
 use super::route::Route;
+use crate::audit_policy::{AuditDecision, AuditLevel, AuditStage};
 use crate::authorization::User;
 use crate::object::{self, str_at};
 use crate::request::AuditAnnotations;
@@ -27,7 +27,6 @@ use http::{Request, Response, header};
 use http_body_util::BodyExt;
 use log::RotatingLogFile;
 use parking_lot::Mutex;
-use policy::{AuditDecision, AuditLevel, AuditStage};
 use serde_json::{Map, Value, json};
 use std::net::IpAddr;
 use std::path::Path;

@@ -12,10 +12,13 @@ use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
 use cluster::raft_status::RaftStatus;
+use cluster_settings::SettingsSection;
+use floating_address::AddressSection;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
 use crate::maintenance::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
+use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
 use crate::networking::floating_addresses::FloatingAddressTask;
 use crate::node::cluster_images::ClusterImages;
@@ -201,6 +204,34 @@ impl NodeStarter<'_> {
             state_copies: StateCopies::new(self.files.state_copies_directory(), self.state),
         };
         self.spawner.spawn_until_shutdown(task.run());
+    }
+
+    pub(super) fn start_settings(
+        &self,
+        backups: Arc<auto_backup::BackupService>,
+    ) -> anyhow::Result<Arc<AddressSection>> {
+        let roster = self.plane.roster.clone();
+        let addresses = Arc::new(AddressSection {
+            node_address: self.state.address()?,
+            has_load_balancer: self.config.load_balancer,
+            list_members: Box::new(move || {
+                let members = roster.get();
+                members
+                    .iter()
+                    .flat_map(|member| member.addresses.iter().map(|ip| (*ip, member.name.clone())))
+                    .collect()
+            }),
+            statuses: self.floating_addresses.statuses.subscribe(),
+        });
+        // The sections that wait for other machines come last.
+        let sections: Vec<Arc<dyn SettingsSection>> = vec![
+            Arc::new(notifications::NotificationSection),
+            Arc::new(upgrade::window::UpdateSection),
+            addresses.clone(),
+            backups,
+        ];
+        start_settings(self.plane, self.settings, self.config.status_port, sections);
+        Ok(addresses)
     }
 
     pub(super) fn start_notifier(

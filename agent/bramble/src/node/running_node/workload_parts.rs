@@ -201,6 +201,8 @@ impl NodeStarter<'_> {
 
     /// Returns the routes for the kubelet's port.
     fn start_volume_copies(&self, kubelet: &Kubelet) -> Arc<local_volumes::VolumeCopyService> {
+        let settings = self.settings.clone();
+        kubelet.local_volumes().follow_cluster_setting(move || settings.current().keeps_deleted_volumes());
         let service = local_volumes::VolumeCopyService::new(
             kubelet.local_volumes(),
             self.client.clone(),
@@ -326,6 +328,7 @@ impl NodeStarter<'_> {
     ) -> dashboard::ProblemFinder {
         let parts = StatusPageParts {
             config: self.config,
+            allows_anonymous: self.settings.watch_anonymous_access(),
             node_name: self.state.member.name.clone(),
             client: &self.plane.client,
             tls: &self.plane.tls,

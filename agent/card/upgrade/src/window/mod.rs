@@ -9,6 +9,7 @@ pub(crate) mod director;
 pub(crate) mod record;
 pub(crate) mod result;
 mod schedule;
+mod settings_section;
 #[cfg(test)]
 mod tests;
 
@@ -20,3 +21,4 @@ pub use record::{
 };
 pub use result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 pub use schedule::{InvalidWindowError, WeeklyWindow};
+pub use settings_section::{UpdateSection, publish_window};

@@ -39,6 +39,11 @@ pub struct MemberClient {
     pub kubelet_port: u16,
 }
 
+/// The other node does not serve the requested report.
+#[derive(Debug, thiserror::Error)]
+#[error("its agent has an earlier version")]
+pub struct EarlierAgentError;
+
 impl MemberClient {
     /// The names of all members except this node.
     pub fn other_nodes(&self) -> Vec<String> {
@@ -66,7 +71,7 @@ impl MemberClient {
         let response = get_from_node(stream, tls, node, path, MAX_REPORT_BYTES).await?;
         let status = response.status();
         // An agent asks for a token at paths that it does not serve to nodes.
-        ensure!(status != StatusCode::UNAUTHORIZED, "its agent has an earlier version");
+        ensure!(status != StatusCode::UNAUTHORIZED, EarlierAgentError);
         ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(response.body()));
         Ok(serde_json::from_slice(response.body())?)
     }

@@ -23,7 +23,7 @@ const PARTIAL_DOWNLOAD_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct ImageManager {
     dir: PathBuf,
-    pub(crate) registries: RegistryConfigs,
+    pub(crate) registries: Mutex<RegistryConfigs>,
     pub(crate) layers: Arc<LayerStore>,
     pub(crate) blob_locks: Arc<NamedLocks>,
     pub(crate) rate_limits: Arc<RateLimits>,
@@ -60,7 +60,7 @@ impl ImageManager {
         }
         let images = Self {
             dir,
-            registries: config.registries.clone(),
+            registries: Mutex::new(config.registries.clone()),
             layers,
             blob_locks: Arc::default(),
             rate_limits: Arc::default(),

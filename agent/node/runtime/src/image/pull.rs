@@ -72,7 +72,7 @@ pub(crate) async fn pull_image(
     let mut all_not_found = true;
     let endpoints = match images.sharing.cluster_registry_endpoint(&reference) {
         Some(endpoint) => vec![endpoint],
-        None => reference::registry_endpoints(&reference, &images.registries, auth),
+        None => reference::registry_endpoints(&reference, &images.registries.lock(), auth),
     };
     for endpoint in endpoints {
         let host = endpoint.host.clone();

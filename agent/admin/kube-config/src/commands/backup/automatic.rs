@@ -61,7 +61,7 @@ struct EnableArgs {
     /// Continue the backups of this recovery key. - reads it from the standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "target")]
     key: Option<PathBuf>,
-    /// The time of the backups, in this node's time zone (02:00).
+    /// The time of the backups, in the time zone of the cluster or else of this node (02:00).
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
     /// Keep one backup for each of the last COUNT days (7).

@@ -8,7 +8,9 @@ use api_client::ApiClient;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use update_bundle::TrustedKeys;
-use upgrade::window::{UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, find_node_updates};
+use upgrade::window::{
+    UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, find_node_updates, publish_window,
+};
 
 use super::UpgradeArgs;
 use crate::agent_request::connect_as_administrator;
@@ -18,13 +20,18 @@ use crate::output::json::print_json;
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M %Z";
 
 pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, socket: &Path, json: bool) -> Result<()> {
-    let parse = |text| WeeklyWindow::parse(text, TimeZone::system().iana_name());
+    let client = connect_as_administrator(socket).await?;
+    let cluster_zone = cluster_settings::read_settings(&client)
+        .await
+        .context("cannot read the cluster's settings")?
+        .time_zone;
+    let node_zone = TimeZone::system();
+    let parse = |text| WeeklyWindow::parse(text, cluster_zone.as_deref().or(node_zone.iana_name()));
     let window = when.filter(|text| *text != "off").map(parse).transpose()?;
     ensure!(
         window.is_some() || args.index.is_none(),
         "--index needs the time of a window, such as 'sun 03:00'"
     );
-    let client = connect_as_administrator(socket).await?;
     let mut record = UpdateWindowRecord::read(&client).await?;
     if let Some(window) = window {
         let stored_index = record.settings.as_ref().and_then(|settings| settings.index.clone());
@@ -40,6 +47,11 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, socket: &Path, j
     } else if when.is_some() && (record.settings.is_some() || record.state.last_result.is_some()) {
         record.change_settings(None)?;
         record.write(&client).await?;
+    }
+    if when.is_some() {
+        publish_window(&client, &record)
+            .await
+            .context("the window is stored, but the cluster's settings do not show it yet")?;
     }
     if json && when.is_none() {
         return Ok(print_json(&record)?);

@@ -4,8 +4,8 @@ use axum::body::Body;
 use http::{Method, Request, header};
 use serde_json::{Map, Value, json};
 
-use super::policy::{AuditAttributes, AuditDecision};
 use super::{ClientAddress, MAX_FIELD_BYTES};
+use crate::audit_policy::{AuditAttributes, AuditDecision};
 use crate::authorization::{ANONYMOUS_USER, UNAUTHENTICATED_GROUP, User};
 use crate::http::encoding::response_format::header_str;
 use crate::http::route::Route;

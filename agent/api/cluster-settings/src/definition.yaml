@@ -1,0 +1,215 @@
+# After a change, raise SCHEMA_REVISION in object.rs. validation.rs has the rules for the values.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: clustersettings.bramble.io
+spec:
+  group: bramble.io
+  scope: Cluster
+  names: {kind: ClusterSettings, listKind: ClusterSettingsList, plural: clustersettings, singular: clustersettings}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    subresources: {status: {}}
+    additionalPrinterColumns:
+    - {name: Applied, type: string, jsonPath: ".status.conditions[?(@.type=='Applied')].status"}
+    - {name: Address, type: string, jsonPath: .status.inEffect.clusterAddress}
+    - {name: Last Backup, type: date, jsonPath: .status.lastBackup}
+    - {name: Message, type: string, jsonPath: ".status.conditions[?(@.type=='Applied')].message"}
+    schema:
+      openAPIV3Schema:
+        description: The settings of a Bramble cluster. The only object has the name "cluster".
+        type: object
+        properties:
+          apiVersion: {type: string}
+          kind: {type: string}
+          metadata: {type: object}
+          spec:
+            description: >-
+              A field that you remove returns to its default, except that clusterAddress, addressPool, backups, notifications
+              and statusPage keep their values. All Secrets are in the namespace kube-system.
+            type: object
+            properties:
+              clusterAddress:
+                description: A free address in the network of the nodes, which a working node holds. "" removes it.
+                type: string
+              addressPool:
+                description: Free IPv4 addresses for load balancers, such as 192.168.1.240-192.168.1.250. "" removes the pool.
+                type: string
+              timeZone:
+                description: The time zone of backups and updates, such as Europe/Helsinki. The default is UTC.
+                type: string
+              backups:
+                description: Nightly backups of the cluster's state and its local volumes.
+                type: object
+                required: [enabled]
+                properties:
+                  enabled:
+                    description: Whether backups are made. Existing backups stay in any case.
+                    type: boolean
+                  secretName:
+                    description: >-
+                      The Secret with the variables of the recovery key, at least RESTIC_REPOSITORY and RESTIC_PASSWORD.
+                      The name bramble-backups selects the target that `kube-config auto-backup enable` has set.
+                    type: string
+                  node:
+                    description: The node that has the disk or the directory, if the target is not a server.
+                    type: string
+                  time:
+                    description: The time of day. The default is "02:00".
+                    type: string
+                  timeZone: &zone
+                    description: Replaces spec.timeZone for this schedule.
+                    type: string
+                  keepDaily:
+                    description: One backup is kept for each of this many days. The default is 7.
+                    type: integer
+                  keepWeekly:
+                    description: One backup is kept for each of this many weeks. The default is 4.
+                    type: integer
+                    minimum: 0
+                  keepMonthly:
+                    description: One backup is kept for each of this many months. The default is 6.
+                    type: integer
+                    minimum: 0
+              notifications:
+                description: Messages about problems, and a heartbeat.
+                type: object
+                required: [enabled]
+                properties:
+                  enabled:
+                    description: Whether messages and heartbeats are sent.
+                    type: boolean
+                  secretName:
+                    description: >-
+                      The Secret with the keys url, heartbeat or both, and optionally format (ntfy or json).
+                      The name bramble-notifications selects the URLs that `kube-config notify` has set.
+                    type: string
+              updates:
+                description: Automatic updates of cards.
+                type: object
+                properties:
+                  window:
+                    description: The start of the weekly window, such as "Sunday 03:00". Without it, automatic updates are off.
+                    type: string
+                  timeZone: *zone
+                  index:
+                    description: The http or https address of the update index. The default is the index of the card's publisher.
+                    type: string
+              volumes:
+                description: Local volumes.
+                type: object
+                properties:
+                  keepDeleted:
+                    description: Whether the data of a deleted volume is kept for seven days. The default is true.
+                    type: boolean
+              statusPage:
+                description: The status pages of all nodes.
+                type: object
+                properties:
+                  anonymous:
+                    description: Whether everyone in the network can see the pages without signing in. The default is true.
+                    type: boolean
+              registries:
+                description: Image registries by their host, such as docker.io. The host * applies to all other registries.
+                type: object
+                additionalProperties:
+                  description: The settings of one registry.
+                  type: object
+                  properties:
+                    mirrors:
+                      description: The registries to ask first, in this order.
+                      type: array
+                      items: {type: string}
+                    insecure:
+                      description: Whether plain HTTP is used.
+                      type: boolean
+                    insecureSkipVerify:
+                      description: Whether any certificate is accepted. Others in the network can then replace images.
+                      type: boolean
+                    ca:
+                      description: A certificate authority to trust as well, in PEM format.
+                      type: string
+                    secretName:
+                      description: The Secret with the keys username and password. Every node gets both.
+                      type: string
+              nodeMonitorGraceSeconds:
+                description: The time without a heartbeat until a node is NotReady. The default is 10. Agents read it when they start.
+                type: integer
+              podEvictionSeconds:
+                description: The time from NotReady until a node's pods are replaced. The default is 5. Agents read it when they start.
+                type: integer
+                minimum: 0
+              voterReplacementSeconds:
+                description: The time until another node replaces a silent voter. The default is 300. Agents read it when they start.
+                type: integer
+              loadBalancer:
+                description: Whether Bramble serves Services of type LoadBalancer. The default is true. Agents read it when they start.
+                type: boolean
+              ingress:
+                description: The built-in ingress. Agents read these fields when they start.
+                type: object
+                properties:
+                  httpPort:
+                    description: The TCP port of Ingresses. The default is 80.
+                    type: integer
+                  httpsPort:
+                    description: The TCP port of Ingresses with TLS. The default is 443.
+                    type: integer
+                  trustedProxies:
+                    description: The networks of proxies in front of the nodes. Only these proxies can name the client.
+                    type: array
+                    items: {type: string}
+              audit:
+                description: The audit log of the API. Agents read these fields when they start.
+                type: object
+                properties:
+                  log:
+                    description: The file on the leader to which requests are written. Without it, there is no audit log.
+                    type: string
+                  policy:
+                    description: The text of an audit.k8s.io/v1 Policy. The default logs the metadata of all requests.
+                    type: string
+                  maxSizeMib:
+                    description: The size in MiB at which the log is rotated. The default is 10.
+                    type: integer
+                  maxBackups:
+                    description: The number of rotated files. The default is 1.
+                    type: integer
+          status:
+            description: What is in effect.
+            type: object
+            properties:
+              observedGeneration: {type: integer}
+              conditions:
+                description: The condition Applied is true if the spec is in effect on all nodes that report their settings.
+                type: array
+                items: {type: object, x-kubernetes-preserve-unknown-fields: true}
+              inEffect:
+                description: The values that the leader uses, with the fields of the spec.
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+              nodes:
+                description: The nodes that use other values than the spec has, or whose values are unknown.
+                type: object
+                additionalProperties:
+                  type: object
+                  properties:
+                    state:
+                      description: Differs, NoAnswer, or EarlierVersion for an agent that reads only its config.toml.
+                      type: string
+                    inEffect:
+                      description: The values that differ from the spec.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+              lastBackup:
+                description: When the cluster's state was last backed up.
+                type: string
+                format: date-time
+              lastUpdate:
+                description: The result of the last update of the cards.
+                type: object
+                properties:
+                  time: {type: string, format: date-time}
+                  message: {type: string}

@@ -1,0 +1,25 @@
+//! The kind ClusterSettings: its fields, their validation, and the functions that read and change its only object.
+//!
+//! The kind is a CustomResourceDefinition, so an earlier agent also serves it. The crate `settings-sync` puts the object into
+//! effect. A part of the agent that stores a working copy of its settings implements [`SettingsSection`].
+
+mod object;
+mod section;
+mod spec;
+mod validation;
+mod values;
+
+pub use object::{
+    API_GROUP, KIND, OBJECT_NAME, PLURAL, change_settings, ensure_definition, new_object, read_settings,
+    settings_api,
+};
+pub use section::{
+    SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection, parse_settings_secret,
+    read_referenced_secret,
+};
+pub use spec::{
+    AuditSpec, BackupsSpec, NotificationsSpec, RegistrySpec, SettingsSpec, SharedIngressSpec, StatusPageSpec,
+    UpdatesSpec, VolumesSpec,
+};
+pub use validation::validate_spec;
+pub use values::{ANONYMOUS_FIELD, SettingValues, describe_fields, top_level_name};

@@ -1,0 +1,116 @@
+//! The spec of the object. `definition.yaml` describes each field.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// An empty text turns a setting off. Unknown fields are ignored, because a later agent may have stored them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SettingsSpec {
+    pub cluster_address: Option<String>,
+    pub address_pool: Option<String>,
+    pub time_zone: Option<String>,
+    pub backups: Option<BackupsSpec>,
+    pub notifications: Option<NotificationsSpec>,
+    pub updates: UpdatesSpec,
+    pub volumes: VolumesSpec,
+    pub status_page: StatusPageSpec,
+    pub registries: BTreeMap<String, RegistrySpec>,
+    pub node_monitor_grace_seconds: Option<u32>,
+    pub pod_eviction_seconds: Option<u32>,
+    pub voter_replacement_seconds: Option<u32>,
+    pub load_balancer: Option<bool>,
+    pub ingress: SharedIngressSpec,
+    pub audit: AuditSpec,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BackupsSpec {
+    pub enabled: bool,
+    pub secret_name: Option<String>,
+    pub node: Option<String>,
+    pub time: Option<String>,
+    pub time_zone: Option<String>,
+    pub keep_daily: Option<u16>,
+    pub keep_weekly: Option<u16>,
+    pub keep_monthly: Option<u16>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NotificationsSpec {
+    pub enabled: bool,
+    pub secret_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct UpdatesSpec {
+    pub window: Option<String>,
+    pub time_zone: Option<String>,
+    pub index: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumesSpec {
+    pub keep_deleted: Option<bool>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StatusPageSpec {
+    pub anonymous: Option<bool>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RegistrySpec {
+    pub mirrors: Option<Vec<String>>,
+    pub insecure: Option<bool>,
+    pub insecure_skip_verify: Option<bool>,
+    pub ca: Option<String>,
+    pub secret_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SharedIngressSpec {
+    pub http_port: Option<u16>,
+    pub https_port: Option<u16>,
+    pub trusted_proxies: Option<Vec<String>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AuditSpec {
+    pub log: Option<String>,
+    pub policy: Option<String>,
+    pub max_size_mib: Option<u16>,
+    pub max_backups: Option<u16>,
+}
+
+impl SettingsSpec {
+    pub fn keeps_deleted_volumes(&self) -> bool {
+        self.volumes.keep_deleted.unwrap_or(true)
+    }
+
+    pub fn allows_anonymous(&self) -> bool {
+        self.status_page.anonymous.unwrap_or(true)
+    }
+
+    /// The zone of the schedules that name no zone of their own.
+    pub fn default_time_zone(&self) -> &str {
+        self.time_zone.as_deref().unwrap_or("UTC")
+    }
+
+    /// The Secrets in `kube-system` that the spec refers to.
+    pub fn secret_names(&self) -> impl Iterator<Item = &String> {
+        let backups = self.backups.iter().map(|backups| &backups.secret_name);
+        let notifications = self.notifications.iter().map(|notifications| &notifications.secret_name);
+        let registries = self.registries.values().map(|registry| &registry.secret_name);
+        backups.chain(notifications).chain(registries).flatten()
+    }
+}

@@ -1,0 +1,157 @@
+//! The rules that the schema cannot express. They use the parsers of the parts that act on the values.
+
+use ipnet::IpNet;
+use resources::cron::find_time_zone;
+use resources::rules::floating_addresses::{FloatingAddressError, FloatingAddressSettings};
+use resources::validation::names::validate_dns_subdomain;
+use resources::validation::status_causes::{StatusCauses, invalid_long_value, invalid_value};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::Value;
+
+use crate::spec::SettingsSpec;
+use crate::values::{SettingValues, describe_fields};
+
+const DAY_NAMES: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
+pub fn validate_spec(spec: &Value) -> StatusCauses {
+    let values = SettingValues::from_json(spec);
+    let mut causes = StatusCauses::new();
+    for (field, value) in values.iter() {
+        let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        for item in items {
+            if let Some(expected) = find_unmet_expectation(field, item) {
+                causes.push(invalid_value(
+                    describe_fields([field]),
+                    item.clone(),
+                    &format!("must be {expected}"),
+                ));
+            }
+        }
+    }
+    match values.to_spec() {
+        Ok(spec) => validate_combinations(&spec, &mut causes),
+        Err(error) if causes.is_empty() => causes.push(invalid_long_value("spec", &error.to_string())),
+        Err(_) => {}
+    }
+    causes
+}
+
+fn find_unmet_expectation(field: &str, value: &Value) -> Option<&'static str> {
+    let text = value.as_str().unwrap_or_default();
+    let is_between = |min, max| value.as_u64().is_some_and(|number| (min..=max).contains(&number));
+    let is_web_address = text.starts_with("http://") || text.starts_with("https://");
+    let (is_valid, expected) = match field.split('/').collect::<Vec<_>>()[..] {
+        ["registries", _, _, _, ..] => {
+            (false, "set for a host without a scheme or a path, such as docker.io")
+        }
+        ["registries", "*", "insecure" | "secretName"] => (value == false, "set for each host instead of *"),
+        ["registries", _, "mirrors"] => (
+            !text.is_empty() && !text.contains([' ', '@']) && (is_web_address || !text.contains("://")),
+            "an address without a password, such as https://mirror.example",
+        ),
+        ["registries", _, "ca"] => {
+            (is_certificate_list(text), "certificates in PEM format, without a private key")
+        }
+        [.., "timeZone"] => (find_time_zone(text).is_some(), "a time zone such as Europe/Helsinki"),
+        [.., "secretName"] => {
+            (validate_dns_subdomain(text).is_empty(), "the name of a Secret in kube-system")
+        }
+        ["backups", "time"] => (is_time_of_day(text), "a time of day such as \"02:30\""),
+        ["backups", "keepDaily"] => (is_between(1, 65535), "between 1 and 65535"),
+        ["updates", "window"] => {
+            (text.is_empty() || is_time_of_week(text), "a day and a time, such as \"Sunday 03:00\"")
+        }
+        ["updates", "index"] => (text.is_empty() || is_web_address, "an http or https address"),
+        // With a shorter time, healthy nodes would count as failed between two heartbeats.
+        ["nodeMonitorGraceSeconds" | "voterReplacementSeconds"] => (is_between(5, u64::MAX), "at least 5"),
+        ["ingress", "httpPort" | "httpsPort"] => (is_between(1, 65535), "between 1 and 65535"),
+        ["ingress", "trustedProxies"] => (text.parse::<IpNet>().is_ok(), "a network such as 192.168.1.1/32"),
+        ["audit", "log"] => (text.starts_with('/'), "an absolute path"),
+        ["audit", "maxSizeMib"] => (is_between(1, 4096), "between 1 and 4096"),
+        ["audit", "maxBackups"] => (is_between(0, 100), "at most 100"),
+        _ => return None,
+    };
+    (!is_valid).then_some(expected)
+}
+
+fn is_time_of_day(text: &str) -> bool {
+    jiff::civil::Time::strptime("%H:%M", text).is_ok()
+}
+
+fn is_time_of_week(text: &str) -> bool {
+    let is_day = |day: &str| DAY_NAMES.iter().any(|name| *name == day || name[..3] == *day);
+    let text = text.to_ascii_lowercase();
+    text.split_once(' ').is_some_and(|(day, time)| is_day(day) && is_time_of_day(time))
+}
+
+fn is_certificate_list(text: &str) -> bool {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    certificates.is_ok_and(|certificates| !certificates.is_empty()) && !text.contains("PRIVATE KEY")
+}
+
+fn validate_combinations(spec: &SettingsSpec, causes: &mut StatusCauses) {
+    if let Err(error) = spec.floating_addresses() {
+        let without_pool = SettingsSpec { address_pool: None, ..spec.clone() };
+        let field = if without_pool.floating_addresses().is_ok() {
+            "spec.addressPool"
+        } else {
+            "spec.clusterAddress"
+        };
+        causes.push(invalid_long_value(field, &error.to_string()));
+    }
+    if spec.ingress.http_port.unwrap_or(80) == spec.ingress.https_port.unwrap_or(443) {
+        causes.push(invalid_long_value("spec.ingress", "httpPort and httpsPort must differ"));
+    }
+}
+
+impl SettingsSpec {
+    pub fn floating_addresses(&self) -> Result<FloatingAddressSettings, FloatingAddressError> {
+        let [address, pool] = [&self.cluster_address, &self.address_pool]
+            .map(|text| text.as_deref().filter(|text| !text.is_empty()));
+        let parse_address =
+            |text: &str| text.parse().map_err(|_| FloatingAddressError::InvalidAddress(text.to_owned()));
+        let settings = FloatingAddressSettings {
+            cluster_address: address.map(parse_address).transpose()?,
+            pool: pool.map(str::parse).transpose()?,
+        };
+        settings.validate().map(|()| settings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn invalid_values_are_refused_with_their_field() {
+        for (field, valid, invalid) in [
+            ("clusterAddress", json!(""), json!("127.0.0.1")),
+            ("addressPool", json!("10.9.0.16/28"), json!("10.9.0.0/28")),
+            ("timeZone", json!("Europe/Helsinki"), json!("Moon")),
+            ("backups/time", json!("2:30"), json!("25:00")),
+            ("backups/keepDaily", json!(1), json!(0)),
+            ("notifications/secretName", json!("ntfy"), json!("https://ntfy.sh/topic")),
+            ("updates/window", json!("Sun 03:00"), json!("sunday")),
+            ("updates/index", json!("https://example.org/index.json"), json!("/root/index.json")),
+            ("nodeMonitorGraceSeconds", json!(30), json!(0)),
+            ("ingress/httpPort", json!(8000), json!(70000)),
+            ("ingress/trustedProxies", json!([]), json!(["10.0.0.0/8", "router"])),
+            ("registries/*/insecure", json!(false), json!(true)),
+            ("registries/docker.io/mirrors", json!(["nas:5000/hub"]), json!(["https://me:secret@nas"])),
+            ("registries/https://nas/insecure", json!(null), json!(true)),
+            ("registries/nas/ca", json!(null), json!("/etc/ca.pem")),
+            ("audit/log", json!("/var/log/audit.log"), json!("audit.log")),
+        ] {
+            let list_refused_fields = |value| {
+                let mut values = SettingValues::from_json(&json!({"clusterAddress": "10.9.0.5"}));
+                values.insert(field.to_owned(), value);
+                Vec::from_iter(validate_spec(&values.to_json()).into_iter().map(|cause| cause.field))
+            };
+            assert!(list_refused_fields(valid).is_empty(), "{field}");
+            assert_eq!(list_refused_fields(invalid), [describe_fields([&field.to_owned()])]);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The object ClusterSettings, with real servers for backups and notifications.
+
+use serde_json::{Value, json};
+use tests::TestCluster;
+use tests::web::CURL;
+
+use crate::applications::notifications::{FAST_CLOCK, NtfyServer};
+use crate::lan_server::{LanServer, lan_address};
+
+/// Returns an address in the network of the nodes that no machine has.
+pub fn free_address(cluster: &TestCluster, host: u8) -> String {
+    format!("{}.{host}", cluster.node_address(1).rsplit_once('.').expect("an IPv4 address").0)
+}
+
+/// Returns the server and its URL for restic.
+pub fn start_backup_server(cluster: &TestCluster) -> (LanServer, String) {
+    let address = format!("{}:8000", lan_address(cluster));
+    let command = format!("restic-rest-server --no-auth --path nas --listen {address}");
+    (LanServer::start(cluster, &command, &address), format!("rest:http://{address}/"))
+}
+
+pub fn patch_command(spec: &Value) -> String {
+    format!("kubectl patch clustersettings cluster --type merge -p '{}'", json!({"spec": spec}))
+}
+
+/// Waits until the leader has seen the current spec and the object has a value. Returns the object.
+pub fn wait_for_value(cluster: &TestCluster, pointer: &str, expected: impl Into<Value>) -> Value {
+    let expected = expected.into();
+    cluster.wait_until_ok(&format!("the settings have {expected} at {pointer}"), |cluster| {
+        let output = cluster.try_run(1, "kubectl get clustersettings cluster -o json");
+        let object: Value = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
+        let is_observed = object["status"]["observedGeneration"] == object["metadata"]["generation"];
+        let has_value = *object.pointer(pointer).unwrap_or(&Value::Null) == expected;
+        if is_observed && has_value { Ok(object) } else { Err(output.stdout) }
+    })
+}
+
+pub fn wait_until_applied(cluster: &TestCluster) -> Value {
+    wait_for_value(cluster, "/status/conditions/0/status", "True")
+}
+
+/// Returns the HTTP status of the first answer that the status page at this address gives.
+pub fn read_page_status(cluster: &TestCluster, address: &str) -> String {
+    let request =
+        format!("{CURL} --connect-timeout 2 -o /dev/null -w '%{{http_code}}' http://{address}:8080/metrics");
+    cluster.wait_for_success("lan", &request)
+}
+
+#[test]
+fn one_file_sets_up_a_new_cluster_and_its_settings_survive_mistakes() {
+    let cluster = &TestCluster::start_with_environment("settings", "--nodes 2 --no-enable", FAST_CLOCK);
+    let (ntfy, (_nas, repository)) = (NtfyServer::start(cluster), start_backup_server(cluster));
+    let address = &free_address(cluster, 50);
+    let page = include_str!("../../../docs/how-to/care/settings.md");
+    let example = page.split("```").find_map(|block| block.strip_prefix("yaml")).expect("an example");
+    let example = example
+        .replace("192.168.1.50", address)
+        .replace("rest:https://nas.home:8000/", &repository)
+        .replace("https://ntfy.sh/TOPIC", &ntfy.topic_url());
+    cluster.write_file("settings.yaml", &example);
+    cluster.wait_for_agent_without_role(1);
+    cluster.run(1, "kube-config enable-master && kubectl apply -f settings.yaml");
+    wait_until_applied(cluster);
+    assert_eq!(read_page_status(cluster, address), "401");
+    check_refused_writes(cluster);
+
+    // The notification about the restart shows that both the URL and the problem work.
+    cluster.run(1, &patch_command(&json!({"ingress": {"httpPort": 81}})));
+    wait_for_value(cluster, "/status/nodes/node1/inEffect/ingress/httpPort", 80);
+    ntfy.wait_for_message(cluster, "spec.ingress.httpPort");
+    cluster.wait_until("a backup is complete", |cluster| {
+        cluster.kubectl_get("clustersettings cluster")["status"].get("lastBackup").map(drop)
+    });
+    let key = cluster.run(1, "kube-config auto-backup key");
+    assert!(key.contains("RESTIC_PASSWORD=LONG-RANDOM-TEXT"), "{key}");
+    cluster.run_node_actions(1, "--restart-agent");
+    wait_until_applied(cluster);
+
+    check_new_node(cluster);
+    check_removals(cluster, address);
+    check_commands(cluster, &repository);
+
+    cluster.run_node_actions(1, "--kill");
+    cluster.run_node_actions(2, "--restart-agent");
+    assert_eq!(read_page_status(cluster, &cluster.node_address(2)), "401", "without the API");
+}
+
+fn check_refused_writes(cluster: &TestCluster) {
+    assert!(
+        cluster.run(1, "kubectl explain clustersettings.spec.backups.keepDaily").contains("default is 7")
+    );
+    for (edit, expected) in [
+        ("s/Helsinki/Nowhere/", "spec.timeZone"),
+        ("s/anonymous/anonymus/", "unknown field"),
+        ("s/name: cluster/name: other/", "metadata.name"),
+    ] {
+        let error = cluster
+            .expect_failure(1, &format!("sed '{edit}' settings.yaml | kubectl apply --dry-run=server -f -"));
+        assert!(error.contains(expected), "{error}");
+    }
+    cluster.run(1, "kubectl create clusterrolebinding editor --clusterrole admin --user editor");
+    for user in ["editor", "system:node:node1 --as-group system:nodes"] {
+        let answer = cluster.try_run(1, &format!("kubectl auth can-i patch clustersettings --as {user}"));
+        assert!(answer.stdout.starts_with("no"), "{answer:?}");
+    }
+}
+
+/// The file of the new node has no registries, and none of the cluster's other settings.
+fn check_new_node(cluster: &TestCluster) {
+    cluster.run(2, "sed -i '/^.registries/,$d' /etc/bramble/config.toml");
+    cluster.run_node_actions(2, "--restart-agent");
+    cluster.wait_for_agent_without_role(2);
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1))));
+        assert_eq!(read_page_status(cluster, &cluster.node_address(2)), "401");
+    });
+    cluster
+        .run(1, r#"kubectl run web --image luxas/nginx-test --overrides '{"spec": {"nodeName": "node2"}}'"#);
+    cluster.run(1, "kubectl expose pod web --port 80 && kubectl create ingress web --default-backend web:80");
+    cluster.wait_for_success("lan", &format!("{CURL} -f http://{}:81/", cluster.node_address(2)));
+}
+
+fn check_removals(cluster: &TestCluster, address: &str) {
+    let before = wait_until_applied(cluster);
+    for object in [
+        "clustersettings cluster",
+        "crd clustersettings.bramble.io",
+        "-n kube-system secret bramble-settings",
+    ] {
+        cluster.run(1, &format!("kubectl delete {object}"));
+        assert_eq!(read_page_status(cluster, address), "401");
+        cluster.wait_for_success(1, &format!("kubectl get {object}"));
+        assert_eq!(
+            wait_until_applied(cluster)["status"]["inEffect"],
+            before["status"]["inEffect"],
+            "{object}"
+        );
+    }
+    let output = cluster.try_run(1, &patch_command(&json!({"backups": null, "statusPage": null})));
+    assert!(output.stderr.contains("keep their values"), "{output:?}");
+    wait_for_value(cluster, "/spec", before["spec"].clone());
+
+    cluster.run(1, "kubectl create namespace kube-system --dry-run=client -o json | kubectl replace -f -");
+    cluster.wait_until("the address has returned", |cluster| {
+        let namespace = cluster.kubectl_get("namespace kube-system");
+        (namespace["metadata"]["annotations"]["bramble.io/cluster-address"] == address).then_some(())
+    });
+
+    cluster.run(1, &patch_command(&json!({"clusterAddress": cluster.node_address(2)})));
+    let object = wait_for_value(cluster, "/status/conditions/0/status", "False");
+    assert_eq!(object["status"]["inEffect"]["clusterAddress"], address);
+}
+
+fn check_commands(cluster: &TestCluster, repository: &str) {
+    cluster.run(
+        2,
+        "kube-config cluster-address --remove && kube-config notify test && kube-config notify --remove",
+    );
+    let key = cluster.run(2, &format!("kube-config auto-backup enable {repository} --at 4:30"));
+    let spec = &cluster.kubectl_get("clustersettings cluster")["spec"];
+    assert!(spec["clusterAddress"] == "" && spec["notifications"]["enabled"] == false, "{spec}");
+    assert!(spec["backups"]["time"] == "04:30" && spec["backups"]["timeZone"].is_null(), "{spec}");
+    for enabled in [false, true] {
+        cluster.run(1, &patch_command(&json!({"backups": {"enabled": enabled}})));
+        wait_for_value(cluster, "/status/inEffect/backups/enabled", enabled);
+    }
+    assert_eq!(cluster.run(2, "kube-config auto-backup key"), key);
+}
