@@ -28,7 +28,7 @@ use crate::process;
 
 /// What the agent runs instead of a whole node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum AgentRole {
+pub enum StandaloneRole {
     /// The Kubernetes API without a node.
     ControlPlane,
 }
@@ -38,7 +38,7 @@ pub enum AgentRole {
 pub struct ControlPlaneArgs {
     /// Run only this part instead of a whole node.
     #[arg(long, value_enum)]
-    roles: Vec<AgentRole>,
+    roles: Vec<StandaloneRole>,
     /// Directory for the cluster's state and the administrator's kubeconfig.
     #[arg(long, default_value = agent_socket::DEFAULT_DATA_DIR, requires = "roles")]
     data_dir: PathBuf,

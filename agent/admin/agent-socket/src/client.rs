@@ -10,7 +10,7 @@ use serde_json::Value;
 use tcp_connections::send_http_request;
 use tokio::net::UnixStream;
 
-use crate::messages::{AgentInfo, InfoQuery};
+use crate::messages::node::{AgentInfo, InfoQuery};
 use crate::response::{AgentResponseLine, CommandError, CommandErrorCode};
 use crate::routes::AgentCommand;
 
@@ -117,7 +117,7 @@ mod tests {
     use tokio::net::UnixListener;
 
     use super::*;
-    use crate::messages::EnableMasterRequest;
+    use crate::messages::node::EnableMasterRequest;
 
     #[tokio::test]
     async fn command_is_sent_and_its_progress_and_result_received() {

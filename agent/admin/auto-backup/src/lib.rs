@@ -21,4 +21,4 @@ pub use rules::recovery_key::{
     SSH_KEY_VARIABLE,
 };
 pub use rules::snapshots::format_local_time;
-pub use service::{BackupCluster, BackupService, SETTINGS_STORE_KEY};
+pub use service::{BackupControlPlane, BackupService, SETTINGS_STORE_KEY};

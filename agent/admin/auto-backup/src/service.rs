@@ -24,7 +24,7 @@ use crate::rules::recovery_key::RecoveryKey;
 
 /// What backups need from the control plane.
 #[async_trait::async_trait]
-pub trait BackupCluster: Send + Sync {
+pub trait BackupControlPlane: Send + Sync {
     fn own_name(&self) -> &str;
     fn cluster_id(&self) -> &str;
     fn incarnation(&self) -> u64;
@@ -44,7 +44,7 @@ pub trait BackupCluster: Send + Sync {
 }
 
 pub struct BackupService {
-    cluster: Box<dyn BackupCluster>,
+    cluster: Box<dyn BackupControlPlane>,
     host: ResticHost,
     volumes: Arc<VolumeCopyService>,
     /// The leader holds it while any node uses the repository, so a restore never meets the pruning.
@@ -57,7 +57,7 @@ pub struct BackupService {
 
 impl BackupService {
     pub fn new(
-        cluster: Box<dyn BackupCluster>,
+        cluster: Box<dyn BackupControlPlane>,
         host: ResticHost,
         volumes: Arc<VolumeCopyService>,
     ) -> Arc<Self> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use api_client::ApiClient;
-use auto_backup::{BackupCluster, BackupService, ResticHost, SETTINGS_STORE_KEY};
+use auto_backup::{BackupControlPlane, BackupService, ResticHost, SETTINGS_STORE_KEY};
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::peers::member_client::MemberClient;
@@ -102,7 +102,7 @@ impl ControlPlaneAccess {
 }
 
 #[async_trait::async_trait]
-impl BackupCluster for ControlPlaneAccess {
+impl BackupControlPlane for ControlPlaneAccess {
     fn own_name(&self) -> &str {
         &self.members.own_name
     }

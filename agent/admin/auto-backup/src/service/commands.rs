@@ -1,8 +1,8 @@
 //! The leader's part of `kube-config auto-backup`, and the storage of the settings.
 
 use agent_socket::{
-    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, BackupSnapshot, ClaimBackupStatus,
-    ProgressReporter,
+    AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, BackupSnapshot,
+    ClaimBackupStatus, ProgressReporter,
 };
 use api_client::ResourceApi;
 use cluster_settings::{SettingsSecret, parse_settings_secret};
@@ -35,7 +35,7 @@ impl BackupService {
         request: LeaderRequest,
         progress: &ProgressReporter,
     ) -> Result<Value> {
-        use AutoBackupRequest::{Check, Disable, Enable, Key, List, Run, Status};
+        use AutoBackupRequest::{Check, Enable, Key, List, Run, Status};
         use LeaderRequest::{Command, ContinueAfterRestore, Download, ListForRestore};
         let _lock = match request {
             Command(Status | Key | Run | Check) => None,
@@ -51,22 +51,8 @@ impl BackupService {
             }
         };
         Ok(match request {
-            Command(Status) if !self.is_enabled() => Value::Null,
-            Command(Status) => json!(self.describe_status().await?),
-            Command(Key) => json!(self.read_settings()?.target.key.to_text()),
-            Command(Enable(changes)) => json!(self.change_settings(sender, &changes).await?.to_text()),
-            Command(Disable) => json!(self.disable_by_command().await?),
-            Command(Run) => {
-                json!(self.run_interruptibly(progress, Box::pin(self.back_up(None, progress))).await?)
-            }
-            Command(Check) => {
-                json!(self.run_interruptibly(progress, Box::pin(self.check_and_prune())).await?)
-            }
-            Command(List) | ListForRestore => {
-                let list =
-                    self.run_restic(&self.read_settings()?.target, ResticSession::list_snapshots).await?;
-                json!(list.into_snapshots(progress))
-            }
+            Command(command) => json!(self.execute_command(sender, command, progress).await?),
+            ListForRestore => json!(self.execute_command(sender, List, progress).await?),
             ContinueAfterRestore { key, state_saved_at } => {
                 let target = BackupTarget { key, node: sender.to_owned() };
                 let present = self.read_settings()?;
@@ -78,6 +64,37 @@ impl BackupService {
             }
             Download { snapshot, volume, node } => {
                 json!(self.download_on_node(snapshot, &volume, &node).await?)
+            }
+        })
+    }
+
+    async fn execute_command(
+        &self,
+        sender: &str,
+        command: AutoBackupRequest,
+        progress: &ProgressReporter,
+    ) -> Result<AutoBackupResponse> {
+        use AutoBackupResponse::{Empty, RecoveryKey, Snapshots, Status};
+        Ok(match command {
+            AutoBackupRequest::Status if !self.is_enabled() => Empty,
+            AutoBackupRequest::Status => Status(Box::new(self.describe_status().await?)),
+            AutoBackupRequest::Key => RecoveryKey(self.read_settings()?.target.key.to_text()),
+            AutoBackupRequest::Enable(changes) => {
+                RecoveryKey(self.change_settings(sender, &changes).await?.to_text())
+            }
+            AutoBackupRequest::Disable => self.disable_by_command().await?.map_or(Empty, RecoveryKey),
+            AutoBackupRequest::Run => {
+                self.run_interruptibly(progress, Box::pin(self.back_up(None, progress))).await?;
+                Empty
+            }
+            AutoBackupRequest::Check => {
+                self.run_interruptibly(progress, Box::pin(self.check_and_prune())).await?;
+                Empty
+            }
+            AutoBackupRequest::List => {
+                let list =
+                    self.run_restic(&self.read_settings()?.target, ResticSession::list_snapshots).await?;
+                Snapshots(list.into_snapshots(progress))
             }
         })
     }

@@ -1,4 +1,4 @@
-//! The messages on the agent's socket.
+//! The messages about a node, its role and its credentials.
 
 use std::fmt;
 use std::net::IpAddr;
