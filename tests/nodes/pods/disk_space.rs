@@ -67,7 +67,10 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     let nas = format!("{}:8000", lan_address(cluster));
     let _server =
         LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
-    cluster.run(1, "kube-config enable-addon registry && mkdir /var/ssd && mount -t tmpfs ssd /var/ssd");
+    cluster.run(
+        1,
+        "kube-config enable-addon registry && mkdir /var/ssd && mount -t tmpfs -o size=32M ssd /var/ssd",
+    );
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "ssd"},
         "parameters": {"nodePath": "/var/ssd"}, "provisioner": "rancher.io/local-path"});
     apply_manifest(cluster, &class.to_string());
@@ -112,4 +115,9 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     cluster.wait_for_fault(1, "pressure", "");
     assert_container_kept_running(cluster, 1, &pod);
     assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull", "restore", "eviction"]);
+
+    cluster.run(1, "fallocate -l 15872K /var/ssd/filler");
+    cluster.wait_until("the other disk has room", |cluster| {
+        list_erased_volumes(cluster).contains(&"other-disk").then_some(())
+    });
 }

@@ -31,7 +31,7 @@ mod message;
 mod pod_usage;
 mod pressure_tracker;
 mod ranking;
-mod reclaimable_storage;
+pub(crate) mod reclaimable_storage;
 mod signal;
 mod stall_monitor;
 

@@ -359,6 +359,7 @@ impl Kubelet {
             node_status_updater.run(shutdown.clone()),
             heartbeat,
             eviction::image_gc::run_image_gc(self.node.clone(), shutdown.clone()),
+            shutdown.run_until_cancelled(eviction::reclaimable_storage::watch_volume_disks(&self.node)),
             eviction::run_eviction_managers(
                 &self.node,
                 &self.node.config.eviction,

@@ -2,14 +2,43 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
-use disk_space::ReclaimableStorage;
+use disk_space::{DiskSpaceError, ReclaimableStorage, SpaceNeed, make_room_blocking};
 use sys::DiskUsage;
 
 use super::image_gc::{is_image_collectable, remove_unused_images};
 use super::image_usage::find_pods_by_image;
 use super::signal::EvictionSignal;
 use crate::node::local_node::LocalNode;
+
+const VOLUME_DISK_INTERVAL: Duration = Duration::from_secs(5);
+/// Each attempt on a full disk counts the files of its deleted volumes.
+const FULL_VOLUME_DISK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Makes room for the writes of pods on the disks of volumes that have no eviction threshold.
+pub(crate) async fn watch_volume_disks(node: &Arc<LocalNode>) {
+    // Tests without mounts share the disk of the machine.
+    if !node.config.can_mount {
+        return;
+    }
+    loop {
+        let node = node.clone();
+        let make_room = move || {
+            let mut pause = VOLUME_DISK_INTERVAL;
+            for disk in node.local_volumes.directories.list_parent_directories() {
+                if node.eviction_threshold(&disk, u64::MAX) == 0
+                    && let Err(DiskSpaceError::Full { .. }) = make_room_blocking(&disk, SpaceNeed::Known(0))
+                {
+                    pause = FULL_VOLUME_DISK_INTERVAL;
+                }
+            }
+            pause
+        };
+        tokio::time::sleep(sys::run_blocking(make_room).await).await;
+    }
+}
 
 fn device_of(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|metadata| metadata.dev())
