@@ -26,6 +26,8 @@ use crate::workloads::shared::ownership::is_namespace_terminating;
 
 /// Until a deletion has this age, it continues if the pod ends for an unknown reason, as scripts expect.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+/// A Job that succeeded earlier does not explain why the last pod of its claim has ended.
+const RECENT_JOB_AGE: Duration = Duration::from_secs(60);
 /// The value of the annotation while a pod runs. The deletion continues only if a user is seen to delete the pod.
 const WAITING: &str = "waiting";
 /// The value of the annotation that lets the deletion continue. Users can set it.
@@ -111,7 +113,9 @@ fn find_claim_use(
         // A pod that was evicted before the deletion has never delayed the deletion.
         let is_disrupted = disruption
             .is_some_and(|condition| condition.last_transition_time >= claim.metadata.deletion_timestamp);
-        if pod::is_pod_finished(p) {
+        if disruption.is_none() && has_just_completed_job(p, cx) {
+            Some(ClaimUse::StoppedByUser)
+        } else if pod::is_pod_finished(p) {
             is_disrupted.then_some(ClaimUse::EndedByCluster)
         } else if is_disrupted {
             Some(ClaimUse::StoppedByCluster)
@@ -133,6 +137,15 @@ fn find_claim_use(
     } else {
         claim_use
     }
+}
+
+/// The success of a Job is the end that its user has planned.
+fn has_just_completed_job(p: &Pod, cx: &ReconcileContext<'_>) -> bool {
+    let ended_at =
+        pod::pod_condition(p, "Ready").and_then(|condition| condition.last_transition_time.as_ref());
+    pod::pod_phase(p) == "Succeeded"
+        && pod::controller_of(&p.metadata).is_some_and(|owner| owner.kind == "Job")
+        && ended_at.is_some_and(|time| cx.wall_time.duration_since(time.0).unsigned_abs() < RECENT_JOB_AGE)
 }
 
 fn describe_pending_deletion(
@@ -252,6 +265,20 @@ mod tests {
         let sim = &mut cluster_with_deleted_claim(LONG_AGO);
         sim.edit::<Node>("", "n1", |node| node["status"] = json!({}));
         assert_eq!(end_pod(sim, "p", delete), "Bound");
+    }
+
+    #[test]
+    fn only_recent_success_of_a_job_completes_the_deletion() {
+        for (ended_at, phase) in [("1970-01-01T00:00:00Z", "Released"), (LONG_AGO, "Bound")] {
+            let sim = &mut cluster_with_deleted_claim(LONG_AGO);
+            sim.edit::<Pod>("d", "p", |pod| {
+                pod["metadata"]["ownerReferences"] =
+                    json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j", "controller": true}]);
+                pod["status"] = json!({"phase": "Succeeded",
+                    "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": ended_at}]});
+            });
+            assert_eq!(settled_phase(sim), phase);
+        }
     }
 
     #[test]
