@@ -21,7 +21,8 @@ pub(crate) async fn run(
         confirm_destruction(confirmation, loss)?;
     }
     if move_volumes || !(request.force || info.is_some_and(|info| info.is_last_node)) {
-        offer_to_move_own_volumes(socket, move_volumes, as_json).await?;
+        offer_to_move_own_volumes(socket, move_volumes, !as_json && confirmation == Confirmation::Ask)
+            .await?;
     }
     Ok(post_to_agent(socket, request).await?)
 }

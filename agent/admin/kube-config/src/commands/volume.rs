@@ -3,7 +3,7 @@
 mod deleted;
 mod own_data;
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -186,7 +186,7 @@ async fn list_volumes(socket: &Path, as_json: bool) -> Result<()> {
 pub(crate) async fn offer_to_move_own_volumes(
     socket: &Path,
     is_confirmed: bool,
-    as_json: bool,
+    may_ask: bool,
 ) -> Result<()> {
     let response =
         tokio::time::timeout(OWN_VOLUMES_TIMEOUT, post_to_agent(socket, &OwnVolumeQuery::ListOwn)).await;
@@ -203,7 +203,7 @@ pub(crate) async fn offer_to_move_own_volumes(
         "This node has the volumes of {}",
         claims.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     );
-    if is_confirmed || (!as_json && io::stdin().is_terminal() && ask_for_move()?) {
+    if is_confirmed || (may_ask && ask_for_move()?) {
         post_to_agent(socket, &VolumeRequest::MoveOwn).await.context("the node stays in its cluster")?;
     } else {
         println!(
