@@ -89,6 +89,8 @@ struct Simulation {
     recovers_automatically: bool,
     /// Without this, nodes only fail temporarily, and the user only moves and cancels.
     loses_data: bool,
+    /// Only half of the runs have deletions, which would otherwise cut short most long histories.
+    deletes_claims: bool,
     has_faults: bool,
     /// True after a fault or a command after which the pod may have to wait for the user.
     needs_commands: bool,
@@ -130,6 +132,7 @@ impl Simulation {
             unsuitable_node: rng.random_bool(0.3).then(|| rng.random_range(1..3)),
             recovers_automatically: rng.random_bool(0.5),
             loses_data: rng.random_bool(0.7),
+            deletes_claims: seed % 2 == 1,
             has_faults: false,
             needs_commands: false,
             lines: Default::default(),
@@ -219,7 +222,8 @@ impl Simulation {
 
     fn cause_random_fault(&mut self) {
         let (node, volume) = (self.choose(3), self.choose(2));
-        match self.choose(if self.loses_data { 50 } else { 28 }) {
+        let fault_count = if self.deletes_claims { 50 } else { 43 };
+        match self.choose(if self.loses_data { fault_count } else { 28 }) {
             0 => self.nodes[node].cut_power(),
             1 | 2 => {
                 let count = self.rng.random_range(1..8);
@@ -240,9 +244,9 @@ impl Simulation {
             38 => self.restore_backup(),
             39 if self.happens(0.3) => self.lose_claims(),
             39..=41 => self.recover_former_copy(volume),
-            42 if self.happens(0.4) => self.delete_claims(),
-            42..=46 => self.undelete_volume(volume),
-            47 | 48 => self.erase_deleted_data(node),
+            43 if self.happens(0.4) => self.delete_claims(),
+            43..=47 => self.undelete_volume(volume),
+            48 | 49 => self.erase_deleted_data(node),
             _ if self.happens(0.5) => self.replace_card(node),
             _ => {}
         }
@@ -363,7 +367,7 @@ fn volumes_survive_random_faults() {
 
 #[test]
 fn new_claims_get_the_copies_of_lost_claims() {
-    assert!((0..48).any(|seed| simulate_faults(seed).former_copies > 0));
+    assert!((0..200).any(|seed| simulate_faults(seed).former_copies > 0));
 }
 
 #[test]
