@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use api_client::ResourceApi;
 use http::Method;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 use resources::rules::storage::LOCAL_PATH_PROVISIONER;
 use serde_json::json;
 use sys::format_size;
@@ -50,7 +51,6 @@ fn new_reserved_volume(
             "capacity": {"storage": spec.capacity},
             "claimRef": claim,
             "local": {"path": spec.path.replace(&data.stored.volume, &name)},
-            "mountOptions": spec.mount_options,
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
             "persistentVolumeReclaimPolicy": "Delete",
             "storageClassName": spec.class,
@@ -68,7 +68,14 @@ fn new_reserved_volume(
 }
 
 impl VolumeCommand<'_> {
-    async fn survey_deleted_data(&self) -> Result<DeletedDataSurvey> {
+    /// Waits for a running deletion of `name`, because the name would otherwise select an older deleted volume.
+    async fn survey_deleted_data(&self, name: &str) -> Result<DeletedDataSurvey> {
+        for ClaimedVolume { claim, volume, .. } in list_volumes(&self.client).await? {
+            let is_claim = volume.claim == name || volume.claim.strip_prefix("default/") == Some(name);
+            if !volume.claim.is_empty() && (is_claim || volume.name == name) {
+                self.wait_for_deletion(&claim).await?;
+            }
+        }
         let survey = survey_nodes(&self.client, SurveyQuery::Usage).await?;
         let volumes = ResourceApi::all(self.client.clone()).list(&Default::default()).await;
         Ok(DeletedDataSurvey { survey, volumes: volumes.context("cannot list the volumes")?.items })
@@ -112,13 +119,16 @@ impl VolumeCommand<'_> {
             if !is_deleting {
                 return Ok(claim);
             }
-            ensure!(
-                tokio::time::Instant::now() < deadline,
-                "{name} is still being deleted. Delete the pods that use the claim, and repeat this command"
-            );
+            // The end of the pods would erase a volume that is not kept, so the advice must not be to delete them.
+            let advice = match claim.as_ref().filter(|claim| claim.metadata.deletion_timestamp.is_some()) {
+                Some(_) => {
+                    "The claim still has its data. If its pods keep running, `kube-config info` says how to keep that data"
+                }
+                None => "Its node has yet to put the data aside, which needs the volume's disk",
+            };
+            ensure!(tokio::time::Instant::now() < deadline, "{name} is still being deleted. {advice}");
             if !std::mem::replace(&mut is_reported, true) {
-                self.progress
-                    .report(format!("Waiting for the deletion of {name}, which ends after its pods"));
+                self.progress.report(format!("Waiting for the deletion of {name}. {advice}"));
             }
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -129,8 +139,9 @@ impl VolumeCommand<'_> {
 
     pub(crate) async fn undelete_volume(&self, claim: &ClaimName, from: Option<&str>) -> Result<()> {
         let object = self.wait_for_deletion(claim).await?;
-        let found = self.survey_deleted_data().await?;
-        let data = found.select_for_undeletion(claim, from.unwrap_or(&claim.to_string()))?;
+        let name = from.map_or_else(|| claim.to_string(), str::to_owned);
+        let found = self.survey_deleted_data(&name).await?;
+        let data = found.select_for_undeletion(claim, &name)?;
         ensure!(
             !self.nodes_without_vote.contains(&data.node) || from == Some(&full_id(data)),
             "{} joined with --no-vote, so it gets a volume only if you name it: `kube-config volume undelete {claim} --from {}`",
@@ -183,22 +194,27 @@ impl VolumeCommand<'_> {
         let spec = spec.with_context(|| {
             format!("the claim {claim} does not exist: create it, and repeat this command")
         })?;
-        let owner = new_reserved_volume(claim, spec, data)?;
+        let mut owner = new_reserved_volume(claim, spec, data)?;
+        // Nodes may not read mount options, so they come from the class again.
+        let classes = ResourceApi::<StorageClass>::all(self.client.clone()).list(&Default::default()).await?;
+        let class = classes.into_iter().find(|class| class.metadata.name.as_ref() == Some(&spec.class));
+        owner.object.spec.get_or_insert_default().mount_options = class.and_then(|class| class.mount_options);
         ResourceApi::all(self.client.clone())
             .create(&owner.object)
             .await
             .context("cannot create the volume")?;
         self.follow_transfer(&owner, &data.node).await.context("the recovery is not complete")?;
         self.progress.report(format!(
-            "The data waits on {} for the claim {claim}. Install the application again, or create the claim",
-            data.node
+            "The data waits on {} for the claim {claim}. Install the application again, or create the claim. \
+             If the name is wrong, correct the claimRef with `kubectl edit pv {}`",
+            data.node, owner.volume.name
         ));
         Ok(())
     }
 
     pub async fn preview_erasure(&self, name: &str) -> Result<Vec<DeletedVolumeSummary>> {
         Ok(self
-            .survey_deleted_data()
+            .survey_deleted_data(name)
             .await?
             .select_for_erasure(name)?
             .into_iter()
@@ -207,7 +223,7 @@ impl VolumeCommand<'_> {
     }
 
     pub(crate) async fn erase_volume(&self, name: &str) -> Result<()> {
-        let found = self.survey_deleted_data().await?;
+        let found = self.survey_deleted_data(name).await?;
         for data in found.select_for_erasure(name)? {
             let result = self.send_to_node(Method::DELETE, data, "").await;
             result

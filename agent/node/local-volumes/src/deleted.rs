@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api_client::{ApiClient, ResourceApi};
+use disk_space::SpaceNeed;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sys::{DiskUsage, format_error_chain};
 use volume_rules::{
@@ -19,6 +20,10 @@ use crate::volumes::LocalVolumes;
 
 fn retention_of(stored: &StoredVolume) -> Retention {
     stored.deletion().map(|deletion| deletion.retention).unwrap_or_default()
+}
+
+fn is_disk_full(error: &LocalVolumeError) -> bool {
+    matches!(error, LocalVolumeError::File { source, .. } if source.kind() == std::io::ErrorKind::StorageFull)
 }
 
 /// A volume whose claim was deleted.
@@ -57,10 +62,31 @@ impl LocalVolumes {
             return self.directories.delete_volume(&volume.name);
         }
         let path = self.directories.find_directory(&volume.name)?;
-        self.with_keeper(volume, &path, |keeper| match keeper.retain_directory() {
-            Err(LocalVolumeError::RecordDamaged { .. }) => keeper.storage.retain_directory(),
-            result => result,
-        })?;
+        let retain = || {
+            self.with_keeper(volume, &path, |keeper| match keeper.retain_directory() {
+                Err(LocalVolumeError::RecordDamaged { .. }) => keeper.storage.retain_directory(),
+                result => result,
+            })
+        };
+        match retain() {
+            // Even a rename can need a block. If nothing else frees that block, the volume has to make the room itself.
+            Err(error) if is_disk_full(&error) => {
+                let room =
+                    disk_space::make_room_blocking(path.parent().unwrap_or(&path), SpaceNeed::Known(1));
+                match retain() {
+                    Err(error) if is_disk_full(&error) && room.is_err() => {
+                        tracing::warn!(
+                            volume = volume.name,
+                            claim = volume.claim,
+                            "erasing volume on full disk"
+                        );
+                        self.directories.delete_volume(&volume.name)?;
+                    }
+                    result => result?,
+                }
+            }
+            result => result?,
+        }
         self.record_deletion(reclaimed);
         Ok(())
     }
@@ -144,7 +170,7 @@ impl LocalVolumes {
         drop(lock);
         self.deleted.changed.notify_one();
         remove_entry(&path)?;
-        tracing::info!(volume = stored.volume, claim = stored.claim(), reason, "erased deleted volume");
+        tracing::warn!(volume = stored.volume, claim = stored.claim(), reason, "erased deleted volume");
         self.directories.forget_unused_claim(&stored.volume).map(|()| true)
     }
 

@@ -5,7 +5,6 @@ mod new_inodes;
 mod prebuilt;
 
 use std::collections::{BTreeSet, HashMap};
-use std::path::Path;
 
 use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
 use prost::Message;

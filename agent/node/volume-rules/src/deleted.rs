@@ -64,20 +64,19 @@ pub struct DeletedVolumeSpec {
     pub capacity: String,
     pub enforces_size: bool,
     pub access_modes: Vec<String>,
-    pub mount_options: Vec<String>,
     pub path: String,
 }
 
 impl DeletedVolumeSpec {
+    /// Returns `None` if the API server has an earlier version, which hides the class and the modes from nodes.
     pub fn parse(volume: &PersistentVolume) -> Option<Self> {
         let spec = volume.spec.clone()?;
         Some(Self {
-            class: spec.storage_class_name.unwrap_or_default(),
+            class: spec.storage_class_name?,
             capacity: spec.capacity?.remove("storage")?.0,
             enforces_size: find_value(volume.metadata.annotations.as_ref(), ENFORCE_SIZE_ANNOTATION)
                 .is_some(),
-            access_modes: spec.access_modes.unwrap_or_default(),
-            mount_options: spec.mount_options.unwrap_or_default(),
+            access_modes: spec.access_modes?,
             path: spec.local?.path,
         })
     }

@@ -16,7 +16,7 @@ use resources::values::time::format_human_duration;
 use sys::format_size;
 
 use crate::agent_request::post_to_agent;
-use crate::output::confirmation::{Confirmation, confirm_destruction};
+use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
@@ -145,7 +145,10 @@ pub(crate) async fn run(
             VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
         }
         VolumeSubcommand::Cancel { claim } => VolumeRequest::Cancel { claim: claim.clone() },
-        VolumeSubcommand::Export { copy, file } => return own_data::export(copy, file, as_json),
+        VolumeSubcommand::Export { copy, file } => {
+            confirm_overwrite(confirmation, file)?;
+            return own_data::export(copy, file, as_json);
+        }
         VolumeSubcommand::Recover { claim, from, copy_of: Some(former), force } => {
             VolumeRequest::RecoverFormerCopy {
                 claim: claim.clone(),

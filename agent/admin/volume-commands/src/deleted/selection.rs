@@ -53,7 +53,9 @@ impl DeletedDataSurvey {
     fn explain_missing(&self, name: &str) -> String {
         let silent_nodes = self.list_lines(std::iter::empty());
         format!(
-            "found no deleted volume of {name}: `kube-config volume ls` lists the deleted volumes{silent_nodes}"
+            "found no deleted volume of {name}. `kube-config volume ls` shows whether a claim already has the data. A node \
+             erases the data after seven days or when it needs the space, and `kube-config volume restore` then uses a \
+             backup{silent_nodes}"
         )
     }
 
@@ -74,9 +76,11 @@ impl DeletedDataSurvey {
         };
         let is_waiting = waiting.iter().filter_map(LocalVolume::parse).any(|volume| volume.claim == name);
         let directories: Vec<_> = choices.iter().filter(|data| data.stored.is_original_directory()).collect();
+        let is_one_volume =
+            choices.iter().all(|data| data.stored.original_volume() == choices[0].stored.original_volume());
         match (&choices[..], &directories[..]) {
             ([data], _) if full_id(data) == name => return Ok(data),
-            (_, [directory]) if is_newest(directory) && !is_waiting => return Ok(directory),
+            (_, [directory]) if is_newest(directory) && is_one_volume && !is_waiting => return Ok(directory),
             _ => {}
         }
         let describe = |data| {
@@ -152,11 +156,8 @@ mod tests {
             |ids: &[&str], name| survey(ids, json!([])).select_for_undeletion(&claim, name).map(full_id);
         assert_eq!(select(&["pvc-1.copy", "pvc-1.deleted"], "home/db").unwrap(), "a:pvc-1.deleted");
         assert_eq!(select(&["pvc-1.directory"], "home/db").unwrap(), "a:pvc-1.directory");
-        for ids in [
-            &["pvc-1.copy"][..],
-            &["pvc-1.copy", "pvc-1.directory"],
-            &["pvc-1.copy", "pvc-1.deleted", "pvc-2.deleted"],
-        ] {
+        for ids in [&["pvc-1.copy"][..], &["pvc-1.copy", "pvc-1.directory"], &["pvc-1.copy", "pvc-2.deleted"]]
+        {
             assert!(select(ids, "home/db").unwrap_err().to_string().contains("--from a:pvc-1.copy "));
             assert_eq!(select(ids, "a:pvc-1.copy").unwrap(), "a:pvc-1.copy");
         }

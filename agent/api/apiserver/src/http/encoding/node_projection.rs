@@ -67,11 +67,13 @@ const CLAIM_FIELDS: &[&str] =
 /// For local volumes, their copies, and status pages.
 const VOLUME_FIELDS: &[&str] = &[
     "/metadata/annotations",
+    "/spec/accessModes",
     "/spec/capacity",
     "/spec/claimRef",
     "/spec/local",
     "/spec/nodeAffinity",
     "/spec/persistentVolumeReclaimPolicy",
+    "/spec/storageClassName",
     "/status",
 ];
 
