@@ -82,6 +82,7 @@ fn check_cluster_commands_without_replica(cluster: &TestCluster, node: usize) {
         "auto-backup",
         "cluster-address",
         "volume ls",
+        "support-bundle - | tar -tz | grep cluster/settings.json",
         "kubeconfig && kubectl get secrets",
     ] {
         cluster.run(node, &format!("kube-config {command}"));

@@ -81,6 +81,14 @@ pub(crate) async fn connect_as_administrator(socket: &Path) -> anyhow::Result<Ap
     Ok(api_client::client_from_kubeconfig(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?)
 }
 
+/// Prefers the node's kubeconfig, which also works while the agent's socket does not answer.
+pub(crate) async fn connect_to_api(kubeconfig: &Path, socket: &Path) -> anyhow::Result<ApiClient> {
+    if kubeconfig.exists() {
+        return Ok(api_client::client_from_kubeconfig(kubeconfig)?);
+    }
+    connect_as_administrator(socket).await
+}
+
 /// Tells the user what to do if the connection to the agent failed.
 fn explain_connect_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::PermissionDenied {

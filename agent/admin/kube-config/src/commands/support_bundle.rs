@@ -145,7 +145,7 @@ async fn collect_files(root: &Path, settings: &AgentSettings, socket: &Path) -> 
     archive.add_json("check.json", serde_json::to_value(check::check_node(None, socket).await));
     let page = fetch_status_page(SocketAddr::from((Ipv4Addr::LOCALHOST, settings.status_port))).await;
     archive.add_json("status-page.json", page.map(|page| page.status).map_err(|error| format!("{error:#}")));
-    for (name, result) in cluster_objects::list_objects(&settings.data_dir.join("kubeconfig")).await {
+    for (name, result) in cluster_objects::list_objects(&settings.data_dir.join("kubeconfig"), socket).await {
         archive.add_json(&format!("cluster/{name}.json"), result);
     }
     Ok(archive)

@@ -1,13 +1,15 @@
-//! Lists nodes, pods and events for a support bundle. Only selected fields are copied: not the environment, arguments
-//! and volumes of containers, and no annotations, which can have the last applied configuration.
+//! Lists nodes, pods, events and settings for a support bundle. Only selected fields are copied: not the environment,
+//! arguments and volumes of containers, and no annotations, which can have the last applied configuration.
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use http::Request;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
+
+use crate::agent_request::connect_to_api;
 
 /// The client repeats requests for minutes while the cluster has no leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -21,21 +23,25 @@ struct ObjectList {
     summarize: fn(&Value) -> Value,
 }
 
-const LISTS: [ObjectList; 3] = [
+const LISTS: [ObjectList; 4] = [
     ObjectList { name: "nodes", path: "/api/v1/nodes", summarize: summarize_node },
     ObjectList { name: "pods", path: "/api/v1/pods", summarize: summarize_pod },
     ObjectList { name: "events", path: "/api/v1/events", summarize: summarize_event },
+    ObjectList {
+        name: "settings",
+        path: "/apis/bramble.io/v1/clustersettings",
+        summarize: |object| select_fields(object, &["spec", "status"]).into(),
+    },
 ];
 
-/// Lists the objects with the kubeconfig of this node. Returns the reason for each list that is missing. After a failure, the
-/// other requests would only take more time.
-pub(super) async fn list_objects(kubeconfig: &Path) -> Vec<(&'static str, Result<Value>)> {
+/// Returns the reason for each list that is missing. After a failure, the other requests would only take more time.
+pub(super) async fn list_objects(kubeconfig: &Path, socket: &Path) -> Vec<(&'static str, Result<Value>)> {
     let mut lists = Vec::new();
     let mut failed_list = None;
     for list in LISTS {
         let result = match failed_list {
             Some(name) => Err(anyhow!("the request for {name} has failed")),
-            None => list_summaries(kubeconfig, &list).await,
+            None => list_summaries(kubeconfig, socket, &list).await,
         };
         if result.is_err() {
             failed_list.get_or_insert(list.name);
@@ -45,11 +51,10 @@ pub(super) async fn list_objects(kubeconfig: &Path) -> Vec<(&'static str, Result
     lists
 }
 
-async fn list_summaries(kubeconfig: &Path, list: &ObjectList) -> Result<Value> {
-    if !kubeconfig.exists() {
-        bail!("this node has no kubeconfig, which `kube-config kubeconfig` writes");
-    }
-    let client = api_client::client_from_kubeconfig(kubeconfig)?;
+async fn list_summaries(kubeconfig: &Path, socket: &Path, list: &ObjectList) -> Result<Value> {
+    let client = timeout(REQUEST_TIMEOUT, connect_to_api(kubeconfig, socket))
+        .await
+        .context("the API does not answer")??;
     let request = Request::get(list.path).body(Vec::new())?;
     let response: Value =
         timeout(REQUEST_TIMEOUT, client.request(request)).await.context("the API does not answer")??;

@@ -3,6 +3,7 @@
 //! Everything is in one namespace, which is named after the node. If the command was killed, the pods end after a
 //! deadline, and the next run deletes the namespace.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::pod_image::{IMAGE_NAME, create_image_archive};
 use super::pod_program::{SERVER_PORT, SERVICE_PORT, TestPodRole};
-use crate::agent_request::{connect_as_administrator, request_agent_info};
+use crate::agent_request::{connect_to_api, request_agent_info};
 use crate::commands::check::CheckResult;
 use crate::host::agent_settings::AgentSettings;
 
@@ -91,11 +92,7 @@ impl<'a> WorkloadTest<'a> {
             "this node is in no cluster: `kube-config enable-master` creates one"
         );
         let kubeconfig = settings.data_dir.join("kubeconfig");
-        let api = if kubeconfig.exists() {
-            api_client::client_from_kubeconfig(&kubeconfig)?
-        } else {
-            connect_as_administrator(socket).await.context("cannot create pods")?
-        };
+        let api = connect_to_api(&kubeconfig, socket).await.context("cannot create pods")?;
         Ok(Self { api, socket, namespace: namespace_of_node(&info.node), node: info.node })
     }
 
