@@ -165,6 +165,10 @@ impl UpdateHost for UpdateWindowTask {
         backup.await.map_err(|error| format!("{error:#}"))
     }
 
+    async fn back_up_state(&self) -> Result<(), String> {
+        self.copy_state().await.map_err(|error| format!("{error:#}"))
+    }
+
     fn report_progress(&self, message: &str) {
         tracing::info!(progress = message, "directing update");
     }

@@ -18,6 +18,8 @@ pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
 /// The annotation that marks a node as cordoned for its upgrade. A node that a user cordoned does not have
 /// it, and stays cordoned after the upgrade.
 pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
+/// The annotation with the manual upgrade that the node directs.
+pub const MANUAL_UPGRADE_ANNOTATION: &str = "bramble.io/cluster-upgrade";
 /// Stops the manual upgrade that the node directs. It is a separate annotation, so that the director cannot overwrite it.
 pub const UPGRADE_STOP_ANNOTATION: &str = "bramble.io/cluster-upgrade-stop";
 

@@ -24,8 +24,9 @@ use serde_json::{Value, json};
 pub use self::plan::UpgradeStopReason;
 pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id, card_version};
 use crate::annotations::{
-    UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION,
-    UPGRADE_STOP_ANNOTATION, UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch, parse_annotation,
+    MANUAL_UPGRADE_ANNOTATION, UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION,
+    UPGRADE_STATUS_ANNOTATION, UPGRADE_STOP_ANNOTATION, UpgradeProgress, UpgradeRequest, UpgradeStatus,
+    cordon_patch, parse_annotation,
 };
 use crate::drain::{DrainError, drain_node};
 use crate::window::record::UpdateWindowError;
@@ -45,7 +46,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub enum ClusterUpgradeError {
     #[error(
         "a cluster upgrade is already running on {node}; `kube-config upgrade --status` there shows its progress. To stop it, \
-         run `kubectl annotate --overwrite node {node} {UPGRADE_STOP_ANNOTATION}=true`"
+         run `kubectl annotate --overwrite node {node} {UPGRADE_STOP_ANNOTATION}=true`. If {node} is lost or has returned to an \
+         older version, run `kubectl annotate node {node} {MANUAL_UPGRADE_ANNOTATION}-`"
     )]
     AlreadyRunning { node: String },
     #[error(

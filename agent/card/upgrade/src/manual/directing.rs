@@ -132,7 +132,8 @@ fn describe_end(end: UpdateEnd, upgrade: &ManualUpgrade, nodes: &[Node]) -> Manu
         }
         UpdateEnd::BackupFailed { error } => {
             format!(
-                "no node was changed, because the backup failed: {error}. To upgrade without a backup, add --yes"
+                "no node was changed, because the backup failed: {error}. To upgrade without this backup, add --yes; \
+                 new problems then do not stop the upgrade either"
             )
         }
         UpdateEnd::LookupFailed { error } | UpdateEnd::NodeFailed { error, .. } => {
@@ -160,9 +161,12 @@ impl<H: UpdateHost> ManualMode<'_, H> {
         self.upgrade.update.backup = result.as_ref().ok().copied();
         let message = match result {
             Ok(backup) => backup.describe().to_owned(),
-            Err(error) if self.upgrade.accepts_new_risks => {
-                format!("warning: the upgrade goes on without a backup: {error}")
-            }
+            Err(error) if self.upgrade.accepts_new_risks => match self.host.back_up_state().await {
+                Ok(()) => format!(
+                    "warning: only the cluster's state was copied, because the backup failed: {error}"
+                ),
+                Err(_) => format!("warning: the upgrade goes on without a backup: {error}"),
+            },
             Err(error) => return Ok(Some(UpdateEnd::BackupFailed { error })),
         };
         self.upgrade.add_message(message);

@@ -12,11 +12,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::outcome::ClusterUpgradeOutcome;
-use crate::annotations::{UPGRADE_STOP_ANNOTATION, parse_annotation};
+use crate::annotations::{MANUAL_UPGRADE_ANNOTATION, UPGRADE_STOP_ANNOTATION, parse_annotation};
 use crate::cluster_upgrade::patch_node;
 use crate::window::record::RunningUpdate;
 
-const UPGRADE_ANNOTATION: &str = "bramble.io/cluster-upgrade";
 /// Every node receives each change of a Node, so the annotation has to stay small.
 const MAX_MESSAGES: usize = 10;
 
@@ -51,7 +50,7 @@ pub enum ManualUpgradeResult {
 
 impl ManualUpgrade {
     pub(crate) fn of_node(node: &Node) -> Option<Self> {
-        Some(Self { directing_node: node.name_any(), ..parse_annotation(node, UPGRADE_ANNOTATION)? })
+        Some(Self { directing_node: node.name_any(), ..parse_annotation(node, MANUAL_UPGRADE_ANNOTATION)? })
     }
 
     /// Lists the upgrades that may still drain a node. An upgrade never gets a result if its node has returned to an older agent.
@@ -61,7 +60,7 @@ impl ManualUpgrade {
     }
 
     pub(super) fn to_patch(&self) -> Value {
-        json!({"metadata": {"annotations": {UPGRADE_ANNOTATION: json!(self).to_string()}}})
+        json!({"metadata": {"annotations": {MANUAL_UPGRADE_ANNOTATION: json!(self).to_string()}}})
     }
 
     /// Lets the director stop before the next node, or withdraws that request.

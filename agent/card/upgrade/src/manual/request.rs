@@ -42,7 +42,7 @@ pub struct ManualUpgradeOptions {
 #[derive(Debug)]
 pub enum ManualUpgradePlan {
     UpToDate(ClusterUpgradeOutcome),
-    /// An earlier command has requested the same bundles.
+    /// An earlier command on this node has requested the same bundles.
     Running(ManualUpgrade),
     /// The risks are whole sentences. [`ManualUpgrade::submit`] accepts them.
     New {
@@ -66,7 +66,9 @@ impl ManualUpgradeOptions {
             let is_requested = |(name, update): (&String, &NodeUpdate)| {
                 running.update.nodes.get(name).is_some_and(|other| other.request_id == update.request_id)
             };
-            return match selection.is_ok_and(|updates| updates.iter().all(is_requested)) {
+            // Only the local agent is known to run, so a command that watched another node could wait for hours.
+            let is_local = running.directing_node == self.local_node;
+            return match is_local && selection.is_ok_and(|updates| updates.iter().all(is_requested)) {
                 true => Ok(ManualUpgradePlan::Running(running)),
                 false => Err(ClusterUpgradeError::AlreadyRunning { node: running.directing_node }),
             };

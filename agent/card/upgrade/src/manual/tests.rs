@@ -180,7 +180,11 @@ async fn failed_backup_and_new_problems_are_warnings_for_scripts() {
     (agent.backup, agent.problems) = (Err("full".into()), list_of(&[("voltage", Blocks)]));
     agent.direct(10).await.unwrap();
     let messages = format!("{:?}", agent.stored_upgrade().messages);
-    assert!(messages.contains("without a backup: full") && messages.contains("voltage"), "{messages}");
+    assert!(
+        messages.contains("state was copied, because the backup failed: full")
+            && messages.contains("voltage"),
+        "{messages}"
+    );
 }
 
 #[tokio::test]
@@ -230,6 +234,8 @@ async fn stop_request_interrupts_a_backup() {
 async fn second_command_watches_the_same_upgrade_and_refuses_another() {
     let mut agent = agent_with_request(true).await;
     agent.name = "n2";
+    assert!(agent.request(agent.local_index(), true).await.unwrap_err().contains("already running on n1"));
+    agent.name = "n1";
     let plan = agent.request(agent.local_index(), true).await.unwrap();
     assert!(matches!(plan, ManualUpgradePlan::Running(upgrade) if upgrade.directing_node == "n1"));
     agent.releases.publish("rpi-3", "0.3.0");
@@ -279,7 +285,13 @@ async fn watcher_reports_each_line_once_and_the_last_node_before_the_result() {
     assert_eq!(watcher.next_event(&client, &progress).await.unwrap(), UpgradeEvent::Ended(failure));
     assert_eq!(
         Vec::from_iter(lines.try_iter())[2..],
-        ["n2: draining", "n2: upgrading", "n1: draining", "n1: upgrading"]
+        [
+            "n2: draining",
+            "n2: upgrading",
+            "waiting a minute for the pods before n1",
+            "n1: draining",
+            "n1: upgrading"
+        ]
     );
 }
 

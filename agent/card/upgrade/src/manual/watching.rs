@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use agent_socket::ProgressReporter;
 use api_client::ApiClient;
-use jiff::Timestamp;
 use kube_core::ResourceExt;
 use tokio::time::{Instant, sleep};
 
@@ -79,8 +78,6 @@ impl<'a> UpgradeWatcher<'a> {
                 pending,
             ))));
         }
-        // A directing node that is off writes no result.
-        let is_abandoned = !stored.needs_backup && Timestamp::now() > stored.update.deadline;
-        Ok(is_abandoned.then_some(UpgradeEvent::Ended(ManualUpgradeResult::Interrupted)))
+        Ok(None)
     }
 }

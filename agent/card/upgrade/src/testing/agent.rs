@@ -16,8 +16,7 @@ use crate::manual::directing::ManualUpgradeTask;
 use crate::manual::{ManualUpgrade, ManualUpgradeOptions, ManualUpgradePlan, ManualUpgradeResult};
 use crate::window::{UpdateBackup, UpdateHost};
 
-/// It is far in the future, because the command compares deadlines with the real clock.
-const FIRST_WINDOW: &str = "2427-01-03T03:00Z";
+const FIRST_WINDOW: &str = "2027-01-03T03:00Z";
 
 pub(crate) struct SimulatedAgent {
     pub(crate) cluster: SimulatedCluster,
@@ -73,6 +72,10 @@ impl UpdateHost for SimulatedAgent {
             std::future::pending::<()>().await;
         }
         self.backup.clone()
+    }
+
+    async fn back_up_state(&self) -> Result<(), String> {
+        Ok(())
     }
 
     fn report_progress(&self, _: &str) {}

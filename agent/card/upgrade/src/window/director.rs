@@ -46,6 +46,8 @@ pub trait UpdateHost: Sync {
     fn create_client(&self) -> impl Future<Output = Result<ApiClient, String>> + Send;
     fn list_problems(&self) -> impl Future<Output = ProblemList> + Send;
     fn back_up(&self) -> impl Future<Output = Result<UpdateBackup, String>> + Send;
+    /// Saves only an automatic copy on this node.
+    fn back_up_state(&self) -> impl Future<Output = Result<(), String>> + Send;
     fn report_progress(&self, message: &str);
 }
 
@@ -104,12 +106,24 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
         let step = next_step(&states);
         let step_age = self.measure_step_age(&step);
         let may_be_next = matches!(step, UpgradeStep::Upgrade(_)) && update.is_settled_after(step_age);
+        let pause = match &step {
+            UpgradeStep::Upgrade(node) if !may_be_next => {
+                Some(format!("waiting a minute for the pods before {node}"))
+            }
+            UpgradeStep::Stop(reason) => Some(format!("waiting: {reason}")),
+            _ => None,
+        };
         let risk = if may_be_next { mode.find_risk(&update, nodes).await } else { None };
         let (is_cancelled, now) = (mode.is_cancelled(), self.host.now());
         let observation =
             UpdateObservation { step, step_age, risk, is_cancelled, max_delay: M::MAX_DELAY, now };
         match decide_update_action(&update, nodes, observation) {
-            UpdateAction::Wait => Ok(None),
+            UpdateAction::Wait => {
+                if let Some(line) = pause.filter(|_| step_age.is_zero()) {
+                    mode.report(line).await;
+                }
+                Ok(None)
+            }
             UpdateAction::End(end) => Ok(Some(end)),
             UpdateAction::UpgradeNode(node) => {
                 if update.current_node.as_ref() != Some(&node) {

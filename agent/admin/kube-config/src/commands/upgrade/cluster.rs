@@ -33,7 +33,6 @@ pub(super) async fn run(
     let client = connect_as_administrator(socket).await?;
     // With a handler, the signal of a closed terminal does not end the process.
     let _hangups = signal(SignalKind::hangup())?;
-    let local_node = options.local_node.clone();
     let problems =
         upgrade::window::list_all_problems(|| async { request_problems(socket).await.unwrap_or_default() })
             .await;
@@ -64,11 +63,11 @@ pub(super) async fn run(
         upgrade.submit(&client, Timestamp::now()).await.inspect_err(record_refusal)?;
     } else {
         upgrade.set_stop_request(&client, false).await.context("cannot continue the running upgrade")?;
-        print_line(&format!("This upgrade is already running on {}.", upgrade.directing_node));
+        print_line("This upgrade is already running.");
     }
     record(&LastClusterUpgrade::DirectedBy(upgrade.directing_node.clone()));
     tokio::select! {
-        result = watch(&upgrade, &client, &local_node, &progress) => return result,
+        result = watch(&upgrade, &client, &progress) => return result,
         () = next_signal() => print_line("Stopping the upgrade."),
     }
     let request_stop = async {
@@ -92,17 +91,11 @@ fn confirm_risks(risks: &[String], confirmation: Confirmation) -> Result<()> {
 }
 
 /// Returns when the upgrade has ended, or just before this node reboots as the last one.
-async fn watch(
-    upgrade: &ManualUpgrade,
-    client: &ApiClient,
-    local_node: &str,
-    progress: &ProgressReporter,
-) -> Result<()> {
+async fn watch(upgrade: &ManualUpgrade, client: &ApiClient, progress: &ProgressReporter) -> Result<()> {
     print_line(
         "The upgrade continues if this connection closes. `kube-config upgrade --status` shows its progress and result.",
     );
     let card = NodeCard::find().and_then(|card| Ok((card.read_boot_state()?, card))).ok();
-    let card = card.filter(|_| upgrade.directing_node == local_node);
     if card.is_some() {
         print_line("If this node needs the update, it is the last, and its reboot closes the connection.");
     }
@@ -125,7 +118,7 @@ async fn watch(
             }
         };
     }
-    print_line(&format!("{local_node}: the update is installed; rebooting"));
+    print_line(&format!("{}: the update is installed; rebooting", upgrade.directing_node));
     Ok(())
 }
 
@@ -146,10 +139,9 @@ fn record(upgrade: &LastClusterUpgrade) {
 
 /// The status of a running upgrade matters more than the refusal of a second upgrade.
 fn record_refusal(error: &ClusterUpgradeError) {
-    record(&match error {
-        ClusterUpgradeError::AlreadyRunning { node } => LastClusterUpgrade::DirectedBy(node.clone()),
-        _ => LastClusterUpgrade::Failed { error: sys::format_error_chain(error) },
-    });
+    if !matches!(error, ClusterUpgradeError::AlreadyRunning { .. }) {
+        record(&LastClusterUpgrade::Failed { error: sys::format_error_chain(error) });
+    }
 }
 
 async fn wait_for_installation(card: &NodeCard, state_before: &BootState) {
