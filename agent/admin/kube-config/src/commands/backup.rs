@@ -228,7 +228,11 @@ pub(crate) async fn run_restore(
         info.node
     );
     if !args.only_volumes {
-        let removal = args.replace.as_ref().map(|node| format!(" {node} is removed from the cluster."));
+        let removal = args
+            .replace
+            .as_ref()
+            .filter(|node| **node != info.node)
+            .map(|node| format!(" {node} is removed from the cluster."));
         confirm_destruction(confirmation, &format!("{RESTORE_LOSS}{}", removal.unwrap_or_default()))?;
     }
     let restored_names = [Some(&info.node), args.replace.as_ref()];
