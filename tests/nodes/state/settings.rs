@@ -126,15 +126,12 @@ fn check_removals(cluster: &TestCluster, address: &str) {
         "clustersettings cluster",
         "crd clustersettings.bramble.io",
         "-n kube-system secret bramble-settings",
+        "-n kube-system secret bramble-notifications",
     ] {
         cluster.run(1, &format!("kubectl delete {object}"));
         assert_eq!(read_page_status(cluster, address), "401");
         cluster.wait_for_success(1, &format!("kubectl get {object}"));
-        assert_eq!(
-            wait_until_applied(cluster)["status"]["inEffect"],
-            before["status"]["inEffect"],
-            "{object}"
-        );
+        wait_for_value(cluster, "/status/inEffect", before["status"]["inEffect"].clone());
     }
     let output = cluster.try_run(1, &patch_command(&json!({"backups": null, "statusPage": null})));
     assert!(output.stderr.contains("keep their values"), "{output:?}");
@@ -152,10 +149,7 @@ fn check_removals(cluster: &TestCluster, address: &str) {
 }
 
 fn check_commands(cluster: &TestCluster, repository: &str) {
-    cluster.run(
-        2,
-        "kube-config cluster-address --remove && kube-config notify test && kube-config notify --remove",
-    );
+    cluster.run(2, "kube-config cluster-address off && kube-config notify test && kube-config notify off");
     let key = cluster.run(2, &format!("kube-config auto-backup enable {repository} --at 4:30"));
     let spec = &cluster.kubectl_get("clustersettings cluster")["spec"];
     assert!(spec["clusterAddress"] == "" && spec["notifications"]["enabled"] == false, "{spec}");

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::record::{RECORD_NAME, RegistryLogin, SettingsRecord, allow_nodes_to_read};
 use crate::rules::faults::{describe_failure, find_cluster_faults};
-use crate::rules::merge::merge;
+use crate::rules::merge::{find_vanished_copies, merge};
 use crate::rules::node_values::{NodeAnswer, NodeAnswers};
 use crate::rules::status::StatusInputs;
 
@@ -135,16 +135,16 @@ impl SettingsController {
         let section_keys = self.sections.iter().flat_map(|section| section.store_keys());
         let keys: Vec<&str> = section_keys.chain(&WATCHED_KEYS).copied().collect();
         let new_backoff = || Backoff::new(SETTLE_DELAY, IDLE_POLL_INTERVAL);
-        let mut backoff = new_backoff();
+        let (mut backoff, mut has_synced) = (new_backoff(), false);
         loop {
             let (revision, answers) = (self.kv.revision(), nodes.borrow_and_update().clone());
-            let retry_at = match Box::pin(self.sync(&answers, &mut failures)).await {
+            let retry_at = match Box::pin(self.sync(&answers, has_synced, &mut failures)).await {
                 Ok(outcome) => {
                     if outcome.is_waiting {
                         poll_request.notify_one();
                     }
                     reporter.set(outcome.faults);
-                    backoff = new_backoff();
+                    (backoff, has_synced) = (new_backoff(), true);
                     let next_attempt = failures.values().map(|failure| failure.retry_at).min();
                     next_attempt.map(|time| time.max(Instant::now() + MIN_RETRY_DELAY))
                 }
@@ -177,17 +177,26 @@ impl SettingsController {
     async fn sync(
         &self,
         nodes: &NodeAnswers,
+        has_synced_in_term: bool,
         failures: &mut SectionFailures,
     ) -> Result<SyncOutcome, SyncError> {
         let client = &self.host.create_administrator_client().await?;
         allow_nodes_to_read(client).await?;
         ensure_definition(client).await?;
         let mut secret = SettingsSecret::read(client, RECORD_NAME).await?;
-        let previous = secret.parse().unwrap_or_else(initial_record);
+        let mut previous = secret.parse().unwrap_or_else(initial_record);
         // Commands write the working copy first, so the object that is read first cannot be ahead of it.
         let (revision, stored) = (self.kv.revision(), settings_api(client).get_opt(OBJECT_NAME).await?);
         let SectionReadings { working_copies, results, mut faults } = self.read_sections(client).await;
         let stored_spec = stored.as_ref().map(|object| SettingValues::from_json(&object.data["spec"]));
+        // Only the command of an earlier agent deletes a working copy without changing the object. If no such agent can
+        // have run, the deletion was a mistake, and the working copy is created again.
+        let vanished = find_vanished_copies(&previous, stored_spec.as_ref(), &working_copies);
+        let is_earlier = |answer: &NodeAnswer| matches!(answer, NodeAnswer::EarlierVersion { .. });
+        if has_synced_in_term && !vanished.is_empty() && !self.host.ask_nodes().await.values().any(is_earlier)
+        {
+            previous.working_copies.extend(vanished);
+        }
         let mut record = merge(&previous, stored_spec.as_ref(), &working_copies, nodes);
         let mut object = match (validate_spec(&record.spec.to_json()).pop(), stored) {
             // A leader of an earlier version checks only the schema.

@@ -1,6 +1,6 @@
 //! The settings of one node: the last values of the cluster, combined with its `config.toml`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,9 @@ use tokio::time::sleep;
 
 use crate::record::{RECORD_NAME, RegistryLogin, SettingsRecord};
 use crate::rules::faults::{StartFailure, find_node_faults};
-use crate::rules::node_values::{NodeSettingsReport, is_node_field, is_read_at_start, resolve};
+use crate::rules::node_values::{
+    NodeSettingsReport, extends_trust, is_node_field, is_read_at_start, resolve,
+};
 
 /// A write fails while the card is full.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -35,6 +37,8 @@ struct ReceivedSettings {
     keeps_page_closed: bool,
     spec: SettingValues,
     logins: BTreeMap<String, RegistryLogin>,
+    /// Tells a key that the owner has removed from a key that a new card never had.
+    trust_history: BTreeSet<String>,
 }
 
 impl ReceivedSettings {
@@ -49,6 +53,7 @@ impl ReceivedSettings {
             keeps_page_closed: was_closed && !record.spec.contains_key(ANONYMOUS_FIELD),
             spec: record.spec.select(is_node_field),
             logins: record.logins,
+            trust_history: std::mem::take(&mut self.trust_history),
         };
     }
 }
@@ -147,7 +152,7 @@ impl NodeSettings {
         if state.received.keeps_page_closed {
             file.insert(ANONYMOUS_FIELD.to_owned(), json!(false));
         }
-        NodeSettingsReport { file, in_effect }
+        NodeSettingsReport { file, in_effect, trust_history: state.received.trust_history.clone() }
     }
 
     /// Follows the cluster's values with the node's own client. The last values stay if the Secret is deleted or damaged.
@@ -193,6 +198,7 @@ impl NodeSettings {
     fn update(&self, change: impl FnOnce(&mut ReceivedSettings)) {
         let received = &mut self.state.lock().received;
         change(received);
+        received.trust_history.extend(self.file_values.keys().filter(|field| extends_trust(field)).cloned());
         let values = self.resolve_values(received);
         let is_open = values.get(ANONYMOUS_FIELD) == Some(&json!(true));
         self.allows_anonymous.send_if_modified(|was_open| std::mem::replace(was_open, is_open) != is_open);

@@ -22,6 +22,11 @@ impl AgentConfig {
         config
     }
 
+    /// Adds the cluster's values that the agent has saved, for a command that runs without the agent.
+    pub fn with_saved_settings(&self) -> Self {
+        self.with_start_values(&NodeSettings::load(&self.data_dir, self.shared_values.clone()).current())
+    }
+
     fn with_start_values(&self, spec: &SettingsSpec) -> Self {
         let mut config = self.clone();
         set_if_some(&mut config.node_monitor_grace_seconds, spec.node_monitor_grace_seconds);

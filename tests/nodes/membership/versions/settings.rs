@@ -87,7 +87,8 @@ fn settings_keep_working_through_an_upgrade_and_a_rollback() {
     wait_for_value(cluster, "/spec/backups/keepWeekly", 9);
     wait_until_applied(cluster);
     check_everything("new-leader", &address, "05:00");
-    cluster.run(3, "kube-config address-pool --remove");
+    cluster.run(3, "kube-config address-pool --remove && kube-config auto-backup disable");
+    wait_for_value(cluster, "/spec/backups/enabled", false);
     wait_for_value(cluster, "/spec/addressPool", "");
 
     cluster.run(3, "sed -i /status_page/d /etc/bramble/config.toml");

@@ -34,7 +34,35 @@ pub(crate) fn merge(
         }
     }
     migrate_files(&mut next, nodes);
+    withdraw_removed_trust(&mut next, nodes);
     next
+}
+
+/// Returns the sections whose working copy has vanished although the object still enables them.
+pub(crate) fn find_vanished_copies(
+    previous: &SettingsRecord,
+    object: Option<&SettingValues>,
+    working_copies: &BTreeMap<String, SettingValues>,
+) -> BTreeMap<String, SettingValues> {
+    let mut vanished = working_copies.clone();
+    vanished.retain(|section, values| {
+        let is_enabled = |values: &SettingValues| values.get(&format!("{section}/enabled"))?.as_bool();
+        is_enabled(values) == Some(false)
+            && previous.working_copies.get(section).and_then(is_enabled) == Some(true)
+            && object.and_then(is_enabled) != Some(false)
+    });
+    vanished
+}
+
+/// An owner who removes a key such as `insecure_skip_verify` from the files expects that certificates are verified again.
+fn withdraw_removed_trust(next: &mut SettingsRecord, nodes: &NodeAnswers) {
+    let reports = || nodes.values().filter_map(NodeAnswer::report);
+    for field in reports().flat_map(|report| &report.trust_history) {
+        let is_removed = reports().all(|report| !report.file.contains_key(field));
+        if is_removed && next.migrated.remove(field).as_ref() == next.spec.get(field) {
+            next.spec.remove(field);
+        }
+    }
 }
 
 fn adopt_changes(next: &mut SettingsRecord, previous_spec: &SettingValues, changes: &SettingValues) {

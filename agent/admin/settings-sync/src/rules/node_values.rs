@@ -23,6 +23,8 @@ const START_FIELDS: [&str; 6] = [
 pub struct NodeSettingsReport {
     pub(crate) file: SettingValues,
     pub(crate) in_effect: SettingValues,
+    /// The fields that extend trust, and that the file has had at any time since the node joined.
+    pub(crate) trust_history: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +52,11 @@ pub(crate) fn is_read_at_start(field: &str) -> bool {
 
 pub(crate) fn is_node_field(field: &str) -> bool {
     is_read_at_start(field) || IMMEDIATE_FIELDS.contains(&top_level_name(field))
+}
+
+/// Whether a value of this field makes a node trust further servers or clients.
+pub(crate) fn extends_trust(field: &str) -> bool {
+    matches!(field.rsplit('/').next(), Some("insecure" | "insecureSkipVerify" | "ca" | "trustedProxies"))
 }
 
 pub fn default_values() -> SettingValues {

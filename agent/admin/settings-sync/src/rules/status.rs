@@ -1,11 +1,11 @@
 //! The status of the object.
 
-use cluster_settings::{SettingValues, describe_fields};
+use cluster_settings::{ANONYMOUS_FIELD, SettingValues, describe_fields};
 use jiff::Timestamp;
 use machine_monitor::ObjectFault;
 use serde_json::{Value, json};
 
-use super::node_values::{NodeAnswer, NodeAnswers, find_differing_fields, resolve};
+use super::node_values::{NodeAnswer, NodeAnswers, find_differing_fields, is_node_field, resolve};
 use crate::record::SettingsRecord;
 
 pub(crate) struct StatusInputs<'a> {
@@ -30,7 +30,22 @@ impl StatusInputs<'_> {
         for (node, answer) in self.nodes {
             status["nodes"][node] = match answer {
                 NodeAnswer::NoAnswer => json!({"state": "NoAnswer"}),
-                NodeAnswer::EarlierVersion { .. } => json!({"state": "EarlierVersion"}),
+                NodeAnswer::EarlierVersion { .. } => {
+                    // An open status page is a fault of its own.
+                    let SettingsRecord { spec, migrated, .. } = self.record;
+                    let ignored = spec.select(|field| {
+                        is_node_field(field)
+                            && field != ANONYMOUS_FIELD
+                            && spec.get(field) != migrated.get(field)
+                    });
+                    if !ignored.is_empty() {
+                        messages.push(format!(
+                            "The earlier agent of {node} ignores {}.",
+                            describe_fields(ignored.keys())
+                        ));
+                    }
+                    json!({"state": "EarlierVersion"})
+                }
                 NodeAnswer::Report(report) => {
                     let own_values = report.file.select(|field| !self.record.spec.contains_key(field));
                     let fields =

@@ -16,7 +16,11 @@ fn values(spec: Value) -> SettingValues {
 fn nodes_with_files(files: &[Value]) -> NodeAnswers {
     let to_answer = |config: &Value| {
         let file = read_file_values(config, |path| Some(format!("text of {path}")));
-        let report = NodeSettingsReport { in_effect: resolve(&SettingValues::default(), &file), file };
+        let report = NodeSettingsReport {
+            in_effect: resolve(&SettingValues::default(), &file),
+            file,
+            ..Default::default()
+        };
         if config.is_null() { NodeAnswer::NoAnswer } else { NodeAnswer::Report(report) }
     };
     files.iter().zip(1..).map(|(file, number)| (format!("node{number}"), to_answer(file))).collect()
@@ -89,6 +93,24 @@ fn keys_are_migrated_if_all_files_agree_until_the_owner_changes_the_object() {
 }
 
 #[test]
+fn migrated_trust_ends_with_its_key_but_not_with_its_card() {
+    let (record, none) = (&mut SettingsRecord::default(), &json!({}));
+    let trusting = json!({"registries": {"nas": {"insecure": true}}});
+    assert_eq!(sync(record, none, none, std::slice::from_ref(&trusting)), trusting);
+    assert_eq!(sync(record, &trusting, none, &[json!({})]), trusting);
+    let report =
+        NodeSettingsReport { trust_history: record.spec.keys().cloned().collect(), ..Default::default() };
+    let nodes = [("node1".to_owned(), NodeAnswer::Report(report))].into();
+    let withdrawn = merge(record, Some(&record.spec), &[].into(), &nodes);
+    assert!(withdrawn.spec.is_empty());
+    assert_eq!(
+        merge(&withdrawn, Some(&record.spec), &[].into(), &nodes).spec,
+        record.spec,
+        "set by the owner"
+    );
+}
+
+#[test]
 fn one_file_closes_all_pages_and_no_file_opens_them() {
     let (record, none) = (&mut SettingsRecord::default(), &json!({}));
     let file = |anonymous: bool| json!({"status_page": {"anonymous": anonymous}});
@@ -120,9 +142,12 @@ fn conflict_is_a_problem_and_the_stricter_access_wins() {
         let (in_effect, mut expected) = (resolve(spec, file), strict.clone());
         expected.insert("ingress/httpPort".into(), file["ingress/httpPort"].clone());
         assert_eq!(in_effect.select(|field| open.contains_key(field)), expected);
-        let [fault] =
-            &find_node_faults("node1", spec, &NodeSettingsReport { file: file.clone(), in_effect }, None)[..]
-        else {
+        let [fault] = &find_node_faults(
+            "node1",
+            spec,
+            &NodeSettingsReport { file: file.clone(), in_effect, ..Default::default() },
+            None,
+        )[..] else {
             panic!("not one fault")
         };
         assert!(fault.explanation.contains("registries.HOST.insecure, status_page.anonymous"), "{fault:?}");

@@ -23,7 +23,11 @@ impl AdmissionPlugin for SettingsValidation {
         let Some(spec) = attributes.object.filter(|_| is_written).map(|object| &object["spec"]) else {
             return Ok(());
         };
-        let mut causes = validate_spec(spec);
+        let previous = attributes.old_object.map(|object| SettingValues::from_json(&object["spec"]));
+        let mut values = SettingValues::from_json(spec);
+        let kept = values.find_kept_values(&previous.unwrap_or_default());
+        values.append(&mut kept.clone());
+        let mut causes = validate_spec(&values.to_json());
         if attributes.name() != OBJECT_NAME {
             causes.push(invalid_value(
                 "metadata.name",
@@ -37,8 +41,6 @@ impl AdmissionPlugin for SettingsValidation {
         if !causes.is_empty() {
             return Err(Status::invalid(attributes.kind, attributes.name(), &causes));
         }
-        let previous = attributes.old_object.map(|object| SettingValues::from_json(&object["spec"]));
-        let kept = SettingValues::from_json(spec).find_kept_values(&previous.unwrap_or_default());
         if !kept.is_empty() {
             attributes.context.add_warnings([format!(
                 "these omitted fields keep their values until you set other values: {}",

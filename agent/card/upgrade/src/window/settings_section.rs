@@ -53,13 +53,17 @@ impl SettingsSection for UpdateSection {
         let window = start.map(|start| WeeklyWindow::parse(&start, Some(zone))).transpose()?;
         let wanted = window.map(|window| UpdateWindowSettings { window, index });
         let mut record = UpdateWindowRecord::read(client).await?;
-        // A change also dismisses a stopped update, so another name of the same zone must not count as a change.
-        let describe =
-            |settings: &Option<UpdateWindowSettings>| json!(settings).to_string().replace("Etc/UTC", "UTC");
-        if describe(&wanted) == describe(&record.settings) {
+        if json!(wanted) == json!(record.settings) {
             return Ok(false);
         }
-        record.change_settings(wanted)?;
+        let without_zone =
+            |record: &UpdateWindowRecord| UpdatesSpec { time_zone: None, ..to_spec(record).updates };
+        let present = without_zone(&record);
+        record.settings.clone_from(&wanted);
+        // Setting the window also lets a stopped update go on, which a change of the time zone must not do.
+        if without_zone(&record) != present {
+            record.change_settings(wanted)?;
+        }
         record.write(client).await?;
         Ok(true)
     }
