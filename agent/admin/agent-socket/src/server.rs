@@ -44,7 +44,10 @@ impl<A: Send + Sync + 'static> CommandServer<A> {
 
     /// Adds the handler of one type of request. A command also finishes if the user disconnects.
     #[must_use]
-    pub fn handle<C, F>(mut self, execute: fn(Arc<A>, C, ProgressReporter) -> F) -> Self
+    pub fn handle<C, F>(
+        mut self,
+        execute: impl Fn(Arc<A>, C, ProgressReporter) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         C: AgentCommand,
         F: Future<Output = anyhow::Result<C::Response>> + Send + 'static,

@@ -21,7 +21,7 @@ use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
 use local_volumes::VolumeDirectories;
-use store::KeyspaceSnapshot;
+use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
 use crate::maintenance::backups::restic_host;

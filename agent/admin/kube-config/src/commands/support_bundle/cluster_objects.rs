@@ -208,10 +208,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_without_kubeconfig_says_so() {
+    async fn node_without_kubeconfig_asks_the_agent() {
         let lists = list_objects(Path::new("/does/not/exist"), Path::new("/no/agent")).await;
         let errors: Vec<String> =
             lists.iter().map(|(_, result)| result.as_ref().unwrap_err().to_string()).collect();
-        assert!(errors.len() == LISTS.len() && errors[0].contains("no kubeconfig"), "{errors:?}");
+        assert!(errors.len() == LISTS.len() && errors[0].contains("the agent does not answer"), "{errors:?}");
     }
 }
