@@ -13,7 +13,7 @@ use crate::config::AgentConfig;
 pub async fn check_with_node_settings(files: Vec<ManifestText>) -> Result<ManifestReport> {
     let path = Path::new(AGENT_CONFIG_PATH);
     let (config, config_finding) = match AgentConfig::from_file(path) {
-        Ok(config) => (config, None),
+        Ok(config) => (config.with_saved_settings(), None),
         Err(error) => (AgentConfig::default(), Some(explain_config_error(path, &error))),
     };
     let cluster = config.cluster_settings()?;

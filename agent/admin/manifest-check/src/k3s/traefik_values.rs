@@ -190,7 +190,7 @@ impl<'a> TraefikSettings<'a> {
             Purpose::Port => (
                 Warning,
                 "the sites are served at the ports 80 and 443",
-                "set ingress.http_port and ingress.https_port in config.toml",
+                "set spec.ingress.httpPort and httpsPort with `kubectl edit clustersettings cluster`",
             ),
             Purpose::FurtherEntryPoint => (
                 Warning,
