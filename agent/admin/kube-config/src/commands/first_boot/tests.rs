@@ -156,7 +156,7 @@ async fn images_are_loaded_once_per_system_version() {
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let load = axum::routing::post(move |body: String| async move {
         sender.send(body).unwrap();
-        "{\"done\":null}\n"
+        "{\"done\":[]}\n"
     });
     tokio::spawn(axum::serve(listener, axum::Router::new().route("/load", load)).into_future());
     load_images(&card.root_path(), &socket).await.unwrap();
@@ -202,7 +202,7 @@ async fn node_gets_its_role_even_if_an_image_does_not_load() {
     let info: &'static str = info.leak();
     let load = r#"{"error": "web.tar is for linux/amd64"}"#;
     let socket =
-        serve_fake_agent(&card, &[("/info", info), ("/load", load), ("/enable-master", r#"{"done": null}"#)])
+        serve_fake_agent(&card, &[("/info", info), ("/load", load), ("/enable-master", r#"{"done": ""}"#)])
             .await;
     let args = FirstBootArgs {
         check: None,
