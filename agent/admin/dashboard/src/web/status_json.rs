@@ -17,7 +17,7 @@ problems.items.objects: kind namespace name page
 machines: name board bootSlot
 machines.diskWrites: disk
 machines.faults: name impact message remedy
-machines.objectFaults: kind namespace name reason explanation nextStep detail
+machines.objectFaults: kind namespace name reason explanation nextStep detail updateImpact
 nodes.items: name status roles addresses kubeletVersion architecture creationTimestamp updateAvailable
 nodes.items.capacity: cpu memory
 nodes.items.problem: explanation nextStep detail
