@@ -184,9 +184,10 @@ impl SettingsController {
         allow_nodes_to_read(client).await?;
         ensure_definition(client).await?;
         let mut secret = SettingsSecret::read(client, RECORD_NAME).await?;
-        let mut previous = secret.parse().unwrap_or_else(initial_record);
         // Commands write the working copy first, so the object that is read first cannot be ahead of it.
         let (revision, stored) = (self.kv.revision(), settings_api(client).get_opt(OBJECT_NAME).await?);
+        let mut previous =
+            secret.parse().or_else(|| stored.is_none().then(initial_record)).unwrap_or_default();
         let SectionReadings { working_copies, results, mut faults } = self.read_sections(client).await;
         let stored_spec = stored.as_ref().map(|object| SettingValues::from_json(&object.data["spec"]));
         // Only the command of an earlier agent deletes a working copy without changing the object. If no such agent can

@@ -27,8 +27,8 @@ spec:
           metadata: {type: object}
           spec:
             description: >-
-              A field that you remove returns to its default, except that clusterAddress, addressPool, backups, notifications
-              and statusPage keep their values. All Secrets are in the namespace kube-system.
+              A field that you remove returns to its default, except that clusterAddress, addressPool, timeZone, backups,
+              notifications, updates and statusPage keep their values. All Secrets are in the namespace kube-system.
             type: object
             properties:
               clusterAddress:
@@ -43,10 +43,9 @@ spec:
               backups:
                 description: Nightly backups of the cluster's state and its local volumes.
                 type: object
-                required: [enabled]
                 properties:
                   enabled:
-                    description: Whether backups are made. Existing backups stay in any case.
+                    description: Required. Whether backups are made. Existing backups stay in any case.
                     type: boolean
                   secretName:
                     description: >-
@@ -76,10 +75,9 @@ spec:
               notifications:
                 description: Messages about problems, and a heartbeat.
                 type: object
-                required: [enabled]
                 properties:
                   enabled:
-                    description: Whether messages and heartbeats are sent.
+                    description: Required. Whether messages and heartbeats are sent.
                     type: boolean
                   secretName:
                     description: >-
@@ -91,7 +89,7 @@ spec:
                 type: object
                 properties:
                   window:
-                    description: The start of the weekly window, such as "Sunday 03:00". Without it, automatic updates are off.
+                    description: The start of the weekly window, such as "Sunday 03:00". "" turns automatic updates off.
                     type: string
                   timeZone: *zone
                   index:

@@ -4,7 +4,7 @@ use ipnet::IpNet;
 use resources::cron::find_time_zone;
 use resources::rules::floating_addresses::{FloatingAddressError, FloatingAddressSettings};
 use resources::validation::names::validate_dns_subdomain;
-use resources::validation::status_causes::{StatusCauses, invalid_long_value, invalid_value};
+use resources::validation::status_causes::{StatusCauses, invalid_long_value, invalid_value, required_value};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
@@ -27,6 +27,12 @@ pub fn validate_spec(spec: &Value) -> StatusCauses {
                     &format!("must be {expected}"),
                 ));
             }
+        }
+    }
+    // The schema cannot require these fields, because server-side apply removes them before the omitted values are added.
+    for section in ["backups", "notifications"] {
+        if spec[section].is_object() && spec[section]["enabled"].is_null() {
+            causes.push(required_value(format!("spec.{section}.enabled"), "must be true or false"));
         }
     }
     match values.to_spec() {
@@ -131,6 +137,7 @@ mod tests {
             ("clusterAddress", json!(""), json!("127.0.0.1")),
             ("addressPool", json!("10.9.0.16/28"), json!("10.9.0.0/28")),
             ("timeZone", json!("Europe/Helsinki"), json!("Moon")),
+            ("backups/enabled", json!(false), json!(null)),
             ("backups/time", json!("2:30"), json!("25:00")),
             ("backups/keepDaily", json!(1), json!(0)),
             ("notifications/secretName", json!("ntfy"), json!("https://ntfy.sh/topic")),
@@ -146,7 +153,8 @@ mod tests {
             ("audit/log", json!("/var/log/audit.log"), json!("audit.log")),
         ] {
             let list_refused_fields = |value| {
-                let mut values = SettingValues::from_json(&json!({"clusterAddress": "10.9.0.5"}));
+                let mut values = SettingValues::from_json(&json!({"clusterAddress": "10.9.0.5",
+                    "backups": {"enabled": true, "keepWeekly": 1}, "notifications": {"enabled": true}}));
                 values.insert(field.to_owned(), value);
                 Vec::from_iter(validate_spec(&values.to_json()).into_iter().map(|cause| cause.field))
             };

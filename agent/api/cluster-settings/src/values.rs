@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use crate::spec::SettingsSpec;
 
 pub const ANONYMOUS_FIELD: &str = "statusPage/anonymous";
-/// A file that forgets one of these fields must not end backups, open the status pages or take an address away.
-const KEPT_WHEN_OMITTED: [&str; 5] =
-    ["clusterAddress", "addressPool", "backups", "notifications", "statusPage"];
+/// A file that forgets one of these fields must not end backups or updates, open the status pages or take an address away.
+const KEPT_WHEN_OMITTED: [&str; 7] =
+    ["clusterAddress", "addressPool", "backups", "notifications", "statusPage", "timeZone", "updates"];
 
 /// Values by their field, such as `registries/docker.io/mirrors`. The separator is a slash, because hosts contain dots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,8 +63,11 @@ impl SettingValues {
     /// Returns the values of `previous` that stay in effect although this spec omits them.
     pub fn find_kept_values(&self, previous: &Self) -> Self {
         previous.select(|field| {
-            let is_kept = KEPT_WHEN_OMITTED.contains(&top_level_name(field)) && !is_zone_of_schedule(field);
-            is_kept && !self.contains_key(field)
+            let section = top_level_name(field);
+            // A schedule that is still there returns to the cluster's time zone.
+            let is_reset =
+                is_zone_of_schedule(field) && self.keys().any(|known| top_level_name(known) == section);
+            KEPT_WHEN_OMITTED.contains(&section) && !is_reset && !self.contains_key(field)
         })
     }
 

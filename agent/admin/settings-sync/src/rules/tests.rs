@@ -68,7 +68,8 @@ fn working_copies_are_migrated_and_their_changes_are_adopted() {
 #[test]
 fn deletion_keeps_everything_and_omission_keeps_what_protects_the_cluster() {
     let (record, copy) = (&mut SettingsRecord::default(), &json!({"backups": {"enabled": false}}));
-    let kept = json!({"clusterAddress": "10.9.0.5", "backups": {"enabled": true, "keepDaily": 30}, "statusPage": {"anonymous": false}});
+    let kept = json!({"clusterAddress": "10.9.0.5", "backups": {"enabled": true, "keepDaily": 30},
+        "timeZone": "Europe/Oslo", "updates": {"window": "sun 03:00", "timeZone": "Asia/Tokyo"}, "statusPage": {"anonymous": false}});
     let mut spec = kept.clone();
     (spec["ingress"], spec["ofLaterVersion"]) = (json!({"trustedProxies": ["10.0.0.0/8"]}), json!(1));
     assert_eq!(sync(record, &spec, copy, &[]), spec);
