@@ -62,6 +62,7 @@ fn list_erased_volumes(cluster: &TestCluster) -> Vec<&'static str> {
 }
 
 #[test]
+#[ignore = "slow: hack/test --full"]
 fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     let cluster = &TestCluster::start("disk-space", "--nodes 1 --disk 512M");
     let nas = format!("{}:8000", lan_address(cluster));
