@@ -43,7 +43,8 @@ impl EndedClusterBackup {
     pub fn describe_way_back(&self) -> String {
         let (path, kube_config) = (self.path.display(), command_as_root("kube-config"));
         format!(
-            "The cluster has ended with its last node. Its volumes stay on this node, and a file with its keys has {}.\n\
+            "The cluster has ended with its last node. Its volumes stay on this node.\n\
+             The file below has the keys of the cluster, and {}.\n\
              To bring the cluster back, also after you have renamed the node, run:\n  \
              {kube_config} restore {path} --replace {}",
             self.description, self.node_name
