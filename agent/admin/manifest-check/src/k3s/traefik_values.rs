@@ -419,7 +419,7 @@ mod tests {
                 ("tlsOptions: {default: {minVersion: VersionTLS13}}", "TLSOption objects"),
                 ("globalArguments: [--serversTransport.insecureSkipVerify=true]", "ServersTransport"),
                 ("service: {annotations: {metallb.io/loadBalancerIPs: 192.168.1.9}}", "cluster-address"),
-                ("ports: {websecure: {exposedPort: 8443}}", "ingress.https_port"),
+                ("ports: {websecure: {exposedPort: 8443}}", "spec.ingress.httpPort and httpsPort"),
                 ("ports: {mqtt: {port: 1883, expose: true}}", "(ports.mqtt): give each"),
                 ("providers: {kubernetesGateway: {enabled: true}}", "enable-addon gateway-api"),
                 ("providers: {kubernetesCRD: {allowCrossNamespace: true}}", "allow-cross-namespace=true`"),
