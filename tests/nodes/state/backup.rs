@@ -221,7 +221,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
     assert!(error.contains("joined with --no-vote"), "{error}");
     let error = cluster.expect_failure(2, "kube-config rotate-ca");
-    assert!(error.contains("run this on one of the voters"), "{error}");
+    assert!(error.contains("added with --no-vote"), "{error}");
     check_node2_replaces_node1(cluster, &backup, &written_text);
 }
 
