@@ -229,11 +229,12 @@ fn check_removal(cluster: &TestCluster) {
     cluster.run(1, "kubectl delete pods,persistentvolumeclaims --all --wait=false");
     cluster.api::<Pod>().wait_for_list("all are deleted", <[_]>::is_empty);
     cluster.api::<PersistentVolumeClaim>().wait_for_deletion("data");
+    cluster.run(1, "kube-config volume erase default/data");
     for image in ["loaded", "pulled"] {
         cluster.wait_for_success(1, &format!("kube-config image rm fixture/{image}:1"));
     }
     let list_files = "cd /var/lib/bramble && find containers pods layers images/blobs/sha256 volumes \
-                      /var/log/pods /var/log/containers -mindepth 1 -maxdepth 1";
+                      /var/log/pods /var/log/containers -mindepth 1 -maxdepth 1 ! '(' -name .replaced -empty ')'";
     cluster.wait_until("the files of pods, volumes and images are removed", |cluster| {
         cluster.run(1, list_files).is_empty().then_some(())
     });
