@@ -101,7 +101,7 @@ fn character_weight(c: u8) -> i32 {
 
 /// Compares numbers of any length.
 fn compare_numbers(a: &[u8], b: &[u8]) -> Ordering {
-    let significant = |n: &'_ [u8]| n.iter().position(|c| *c != b'0').map_or(n.len(), |i| i);
+    let significant = |n: &'_ [u8]| n.iter().position(|c| *c != b'0').unwrap_or(n.len());
     let (a, b) = (&a[significant(a)..], &b[significant(b)..]);
     a.len().cmp(&b.len()).then_with(|| a.cmp(b))
 }

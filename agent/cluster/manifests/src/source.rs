@@ -170,7 +170,7 @@ impl ManifestSource {
     /// Returns `None` if nothing was applied from this source.
     pub(crate) async fn applied_objects(&self) -> Result<Option<Vec<ObjectId>>, ApiError> {
         let inventory = self.load_inventory().await?;
-        Ok(Some(inventory.objects().cloned().collect()).filter(|_| !inventory.files.is_empty()))
+        Ok((!inventory.files.is_empty()).then_some(inventory.objects().cloned().collect()))
     }
 
     async fn load_inventory(&self) -> Result<Inventory, ApiError> {

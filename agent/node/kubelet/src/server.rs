@@ -130,6 +130,7 @@ fn find_pod(node: &LocalNode, namespace: &str, name: &str) -> Result<Arc<Pod>, R
 
 /// Returns all containers that the runtime has for one container of a pod, oldest first. Each restart creates
 /// a new one.
+#[allow(clippy::result_large_err, reason = "the error is the response to the client")]
 async fn find_container_instances(
     node: &LocalNode,
     namespace: &str,

@@ -160,7 +160,7 @@ pub fn parse_expression(text: &str) -> Result<Expr, CompileError> {
             *offset,
             format!(
                 "Syntax error: extraneous input '{}'",
-                &text[*offset..].chars().take(1).collect::<String>()
+                text[*offset..].chars().take(1).collect::<String>()
             ),
         )),
     }

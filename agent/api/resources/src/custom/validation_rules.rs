@@ -97,7 +97,7 @@ impl ValidationRules {
 impl ValidationRule {
     fn compile(schema: &StructuralSchema, rule: &Value) -> Result<Self, (&'static str, String)> {
         let has_optional_old_self = bool_at(rule, "/optionalOldSelf");
-        let old_schema = Some(schema).filter(|_| !has_optional_old_self);
+        let old_schema = (!has_optional_old_self).then_some(schema);
         let compile_field = |field: &'static str| {
             let variables = [("self", Some(schema)), ("oldSelf", old_schema)];
             CelProgram::compile(str_at(rule, &format!("/{field}")), &variables)

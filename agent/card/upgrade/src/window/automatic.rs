@@ -121,7 +121,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         if update.current_node.is_some() {
             let versions = update.nodes.values().map(|update| update.new_version.clone()).collect();
             let stopped = StoppedUpdate { versions, earlier_problems: update.earlier_problems, failed_node };
-            record.state.stopped = Some(stopped).filter(|_| !matches!(end, UpdateEnd::Installed(_)));
+            record.state.stopped = (!matches!(end, UpdateEnd::Installed(_))).then_some(stopped);
         }
         record.state.running = None;
         record.state.last_result = None;

@@ -49,7 +49,7 @@ fn reconcile_namespace_defaults(namespace: &str, cx: &mut ReconcileContext<'_>) 
         CA_CONFIG_MAP,
         json!({"data": {"ca.crt": cx.config.ca_pem}, "metadata": {"annotations": annotations}}),
     );
-    let default_objects = [Some(account), Some(ca_config_map).filter(|_| !cx.config.ca_pem.is_empty())];
+    let default_objects = [Some(account), (!cx.config.ca_pem.is_empty()).then_some(ca_config_map)];
     let create_or_correct = |(kind, name, mut object): (&str, &str, Value)| {
         let id = kinds.find("v1", kind)?;
         (object["apiVersion"], object["kind"]) = ("v1".into(), kind.into());

@@ -48,7 +48,7 @@ fn owners_and_dependents(change: &ObjectChange<'_, Object>) -> Vec<ObjectName> {
     // The foreground deletion of an owner may be able to continue, because the changed object is gone or no
     // longer blocks it.
     let waiting_owners = owners.iter().filter(|o| index.get(&o.uid).is_some_and(|e| e.deleting));
-    let own_uid = Some(uid).filter(|_| !change.is_deleted && (is_deleting || !owners.is_empty()));
+    let own_uid = (!change.is_deleted && (is_deleting || !owners.is_empty())).then_some(uid);
     let uids =
         dependents.map(|d| d.uid.as_str()).chain(waiting_owners.map(|o| o.uid.as_str())).chain(own_uid);
     uids.map(|uid| ObjectName::new("", uid)).collect()

@@ -42,7 +42,7 @@ pub(crate) static CRD_FINALIZER_CONTROLLER: Controller = Controller {
 
 fn deleted_definition(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName> {
     let name = ObjectName::from_metadata(change.object);
-    Some(name).filter(|_| change.object.deletion_timestamp.is_some()).into_iter().collect()
+    change.object.deletion_timestamp.is_some().then_some(name).into_iter().collect()
 }
 
 /// Returns the definition that may have waited for the removal of an object.

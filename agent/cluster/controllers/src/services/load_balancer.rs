@@ -261,7 +261,7 @@ fn assign_ingress(
         let failed_count = status.iter().filter(|port| port.error.is_some()).count();
         // Omit the address of a node that serves none of the ports.
         if failed_count < status.len() {
-            let ports = Some(status).filter(|_| failed_count > 0);
+            let ports = (failed_count > 0).then_some(status);
             ingress.push(LoadBalancerIngress {
                 ip: Some(ip),
                 ip_mode: Some(NODE_ADDRESS_IP_MODE.to_owned()),

@@ -55,7 +55,7 @@ impl ResponseTemplate {
             return Err(directive.error("template needs the class IN or ANY, and a type"));
         };
         let is_upper_case = kind.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
-        let record_type = Some(kind).filter(|_| is_upper_case).and_then(|kind| kind.parse().ok());
+        let record_type = is_upper_case.then_some(kind).and_then(|kind| kind.parse().ok());
         let mut template = Self {
             zones: parse_zones(zones, server_zones).map_err(|error| directive.error(error))?,
             kind: record_type.ok_or_else(|| directive.error(format!("{kind} is not a type of records")))?,

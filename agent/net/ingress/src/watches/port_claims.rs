@@ -23,7 +23,7 @@ pub(crate) fn find_port_claims(
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         for port in ports.filter(|port| is_tcp(port.protocol.as_deref())) {
             let name = NamespacedName::from_metadata(&service.metadata);
-            let numbers = [port.node_port, Some(port.port).filter(|_| has_own_address)];
+            let numbers = [port.node_port, has_own_address.then_some(port.port)];
             for number in numbers.into_iter().flatten().filter_map(|number| u16::try_from(number).ok()) {
                 claims.entry(number).or_insert_with(|| format!("service {name}"));
             }

@@ -89,6 +89,7 @@ async fn open_streams(
     }
 }
 
+#[allow(clippy::result_large_err, reason = "the error is the response to the client")]
 async fn find_running_container(
     node: &LocalNode,
     namespace: &str,

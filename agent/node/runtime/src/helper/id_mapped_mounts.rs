@@ -80,7 +80,7 @@ pub(crate) fn expose_mounts(
     for (index, mount) in spec.mounts.iter_mut().enumerate() {
         let (path, namespace) = (
             directory.join(index.to_string()),
-            Some(namespace).filter(|_| !mapped_sources.contains(&mount.host_path)),
+            (!mapped_sources.contains(&mount.host_path)).then_some(namespace),
         );
         expose_mount(mount, &path, namespace)
             .map_err(failed_step(format!("mount {}", mount.container_path.display())))?;

@@ -257,7 +257,7 @@ fn install_args(spec: &Value) -> Vec<String> {
         }
     }
     for (flag, field) in [("--create-namespace", "createNamespace"), ("--take-ownership", "takeOwnership")] {
-        args.extend(Some(flag.to_owned()).filter(|_| spec[field] == true));
+        args.extend((spec[field] == true).then_some(flag.to_owned()));
     }
     for (name, value) in spec["set"].as_object().into_iter().flatten() {
         args.extend(match value.as_str() {

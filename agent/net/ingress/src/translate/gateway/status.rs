@@ -64,7 +64,7 @@ pub(crate) fn gateway_status(state: &GatewayState, addresses: &[String], now: Ti
         |listener: &ListenerState| listener.is_programmed() && listener.route_kind_problem.is_none();
     let accepted_reason = if state.listeners.iter().all(is_valid) { "Accepted" } else { "ListenersNotValid" };
     let no_listener = ConditionReason::new("ListenersNotValid", "no listener is valid");
-    let rejection = state.rejection.as_ref().or(Some(&no_listener).filter(|_| !has_valid_listener));
+    let rejection = state.rejection.as_ref().or((!has_valid_listener).then_some(&no_listener));
     let no_address = ConditionReason::new("AddressNotAssigned", "no node is ready");
     let program_problem = match rejection {
         Some(rejection) => Some(ConditionReason::new("Invalid", &rejection.message)),
@@ -109,7 +109,7 @@ fn listener_status(
         "supportedKinds": supported_kinds.collect::<Vec<_>>(),
         "conditions": [
             writer.positive("Accepted", "Accepted", listener.rejection.as_ref()),
-            writer.positive("Programmed", "Programmed", Some(&invalid).filter(|_| !listener.is_programmed())),
+            writer.positive("Programmed", "Programmed", (!listener.is_programmed()).then_some(&invalid)),
             writer.positive("ResolvedRefs", "ResolvedRefs", listener.unresolved_reference()),
             conflicted,
         ],
