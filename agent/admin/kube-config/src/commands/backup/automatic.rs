@@ -129,11 +129,11 @@ pub(crate) async fn run(
             }
         }
         Some(AutoBackupSubcommand::Run) => {
-            post_to_agent(socket, &AutoBackupRequest::Run).await?;
+            fetch_from_agent(socket, &AutoBackupRequest::Run).await?;
             println!("The backup is complete");
         }
         Some(AutoBackupSubcommand::Check) => {
-            post_to_agent(socket, &AutoBackupRequest::Check).await?;
+            fetch_from_agent(socket, &AutoBackupRequest::Check).await?;
             println!("The check has found no damage, and has deleted the backups that are no longer kept");
         }
         Some(AutoBackupSubcommand::Ls) => {
