@@ -283,6 +283,7 @@ impl NodeAgent {
             settings: self.settings.clone(),
             runtime: self.runtime.clone(),
             image_sharing: self.runtime.image_sharing(),
+            loaded_images: self.runtime.loaded_images(),
             files: self.files.clone(),
             ports,
             state,

@@ -109,6 +109,9 @@ pub struct AgentConfig {
     /// The keys that the file sets and that the object ClusterSettings also has.
     #[serde(skip)]
     pub shared_values: cluster_settings::SettingValues,
+    /// Where this configuration was read.
+    #[serde(skip)]
+    pub file: PathBuf,
 }
 
 /// The settings of one image registry.
@@ -174,6 +177,7 @@ impl Default for AgentConfig {
             devices: BTreeMap::new(),
             registries: BTreeMap::new(),
             shared_values: cluster_settings::SettingValues::default(),
+            file: agent_socket::AGENT_CONFIG_PATH.into(),
         }
     }
 }
@@ -191,6 +195,7 @@ impl AgentConfig {
         };
         let mut config: Self = toml::from_str(&text)
             .with_context(|| format!("the configuration file {} is not valid", path.display()))?;
+        config.file = path.to_owned();
         let read_text = |path: &str| text_file::read_text(Path::new(path)).ok();
         config.shared_values = settings_sync::read_file_values(&toml::from_str(&text)?, read_text);
         validate_node_name(&config.node_name_or_hostname())?;

@@ -62,7 +62,8 @@ fn every_environment_variable_is_documented() {
 fn collect_source_files(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        let is_test = path.file_stem().is_some_and(|stem| stem == "tests" || stem == "testing");
+        let is_test =
+            path.file_stem().is_some_and(|stem| stem == "tests" || stem == "testing" || stem == "simulation");
         if is_test {
             continue;
         }

@@ -25,9 +25,13 @@ pub use messages::addon::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, Ad
 pub use messages::address::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 pub use messages::auto_backup::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, AutoRestoreRequest,
-    BackupRetention, BackupSnapshot, ClaimBackupStatus,
+    BackupLineage, BackupLosses, BackupRetention, BackupSnapshot, ClaimBackupStatus, HistoryRelation,
 };
 pub use messages::backup::{BackupRequest, RestoreRequest, describe_age};
+pub use messages::backup_contents::{
+    BackupListQuery, BackupObjectQuery, NamespacePlanQuery, NamespacePlanStep, NamespacePlanSummary,
+    NamespaceRestoreRequest,
+};
 pub use messages::catch_up::{CatchUpReport, CatchUpRequest, PartProgress};
 pub use messages::image::{ImageCommand, ImageQuery, NodeImage};
 pub use messages::node::{
@@ -40,8 +44,8 @@ pub use messages::pod_path::{PodPath, PodPathProbe, PodPathResult, PodTransport}
 pub use messages::problem::{ListedProblem, ProblemKey, ProblemList};
 pub use messages::service::{ServiceEndpoint, ServiceListener};
 pub use messages::volume::{
-    ClaimName, DeletedVolumeSummary, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary, VolumeErasureQuery,
-    VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
+    ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary,
+    VolumeErasureQuery, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
 };
 pub use response::{CommandError, CommandErrorCode, ProgressReporter};
 pub use routes::AgentCommand;

@@ -24,6 +24,11 @@ pub enum AutoBackupError {
          `kube-config auto-backup restore`"
     )]
     OtherCluster,
+    #[error(
+        "the target of this recovery key has no backups. Check the key, and the disk or the server. To begin new backups, \
+         type `kube-config auto-backup enable TARGET`"
+    )]
+    KeyWithoutRepository,
     #[error("{0:?} is not {1}")]
     InvalidValue(String, &'static str),
     #[error("the backup lacks {0}")]
@@ -34,8 +39,18 @@ pub enum AutoBackupError {
     Interrupted,
     #[error("the connection to {node} has failed. The node may be off or need an upgrade")]
     Connection { node: String, source: io::Error },
+    #[error(
+        "this backup has no {0:?}. Leave out the directory at which pods mount the volume, or choose another day with --at"
+    )]
+    PathNotSaved(String),
+    #[error("{0}")]
+    NoRoomForDownload(String),
+    #[error(transparent)]
+    DiskSpace(#[from] disk_space::DiskSpaceError),
     #[error("cannot {action}")]
     Io { action: &'static str, source: io::Error },
+    #[error("cannot use {path}")]
+    File { path: std::path::PathBuf, source: io::Error },
     #[error("cannot use the API")]
     Api(#[from] api_client::ApiError),
     #[error("a message of restic or of another node is invalid")]

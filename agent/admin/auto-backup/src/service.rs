@@ -2,6 +2,11 @@
 
 mod commands;
 mod connections;
+mod downloads;
+mod history;
+mod locks;
+mod maintenance;
+pub(crate) mod node_data;
 mod runs;
 mod settings_section;
 
@@ -12,6 +17,7 @@ use std::sync::atomic::AtomicBool;
 use agent_socket::{AutoBackupRequest, AutoBackupResponse, BackupSnapshot, ProgressReporter};
 use api_client::ApiClient;
 use bytes::Bytes;
+use cluster_settings::SettingsSecret;
 use local_volumes::{PeerStream, VolumeCopyService};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
@@ -19,8 +25,13 @@ use tokio::sync::{Mutex, Notify};
 pub use self::commands::SETTINGS_STORE_KEY;
 use self::connections::{LeaderRequest, NodeRequest};
 use crate::error::{AutoBackupError, Result};
+use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;
 use crate::rules::recovery_key::RecoveryKey;
+use crate::rules::settings::{BackupSettings, SECRET_NAME};
+
+/// Returns the records of this node's replica whose keys have a prefix.
+pub type StoreLister = Box<dyn Fn(&str) -> Vec<store::KvRecord> + Send>;
 
 /// What backups need from the control plane.
 #[async_trait::async_trait]
@@ -28,6 +39,8 @@ pub trait BackupControlPlane: Send + Sync {
     fn own_name(&self) -> &str;
     fn cluster_id(&self) -> &str;
     fn incarnation(&self) -> u64;
+    /// Whether a restored cluster answers at the address of another member.
+    async fn is_superseded(&self) -> bool;
     fn leader(&self) -> Option<String>;
     /// The members that did not join with `--no-vote`. The backups contain the cluster's keys, so only these nodes take part.
     fn trusted_nodes(&self) -> Vec<String>;
@@ -35,9 +48,12 @@ pub trait BackupControlPlane: Send + Sync {
     async fn wait_for_end_of_leadership(&self);
     /// Reads from this node's replica.
     fn read_store(&self, key: &str) -> Option<Bytes>;
+    fn create_store_lister(&self) -> StoreLister;
     async fn write_store(&self, key: &str, value: Bytes) -> io::Result<()>;
     /// Returns the state in the format of `kube-config backup`.
     async fn export_state(&self) -> io::Result<Bytes>;
+    /// Fails unless a cluster could start from this result of [`Self::export_state`].
+    async fn verify_state(&self, state: Vec<u8>) -> io::Result<()>;
     async fn create_administrator_client(&self) -> io::Result<ApiClient>;
     /// The other node passes the authenticated stream to [`BackupService::serve_node`].
     async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>>;
@@ -46,6 +62,7 @@ pub trait BackupControlPlane: Send + Sync {
 pub struct BackupService {
     cluster: Box<dyn BackupControlPlane>,
     host: ResticHost,
+    pub(crate) sources: NodeDataSources,
     volumes: Arc<VolumeCopyService>,
     /// The leader holds it while any node uses the repository, so a restore never meets the pruning.
     repository_lock: Mutex<()>,
@@ -59,11 +76,13 @@ impl BackupService {
     pub fn new(
         cluster: Box<dyn BackupControlPlane>,
         host: ResticHost,
+        sources: NodeDataSources,
         volumes: Arc<VolumeCopyService>,
     ) -> Arc<Self> {
         Arc::new(Self {
             cluster,
             host,
+            sources,
             volumes,
             repository_lock: Mutex::default(),
             interruption: Notify::new(),
@@ -102,16 +121,13 @@ impl BackupService {
         .await
     }
 
-    /// Stores a backup on `node`, next to where `volume` would be, as the copy of a former volume. Returns that volume's name.
-    pub(crate) async fn download_volume(
-        &self,
-        snapshot: &BackupSnapshot,
-        volume: &str,
-        node: &str,
-        progress: &ProgressReporter,
-    ) -> Result<String> {
-        let (snapshot, volume, node) = (snapshot.clone(), volume.to_owned(), node.to_owned());
-        self.ask_leader(LeaderRequest::Download { snapshot, volume, node }, progress).await
+    /// Returns a backup of the state in the format of `kube-config backup`. The settings come from the API, because this
+    /// node may have no replica.
+    pub(crate) async fn download_state(&self, state: &BackupSnapshot) -> Result<Vec<u8>> {
+        let secret = SettingsSecret::read(&self.create_client().await?, SECRET_NAME).await?;
+        let (settings, id) = (secret.parse::<BackupSettings>(), state.id.clone());
+        let target = settings.ok_or(AutoBackupError::Disabled)?.target;
+        self.run_restic(&target, move |restic| restic.read_state(&id)).await
     }
 
     async fn ask_leader<T: DeserializeOwned>(

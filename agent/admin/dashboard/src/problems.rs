@@ -52,9 +52,17 @@ pub(crate) fn newest_warnings(events: &RowCache<EventRow>) -> NewestWarnings<'_>
 
 /// Explains why a pod does not run. For a pod that starts or is not ready, only an event knows the reason.
 pub(crate) fn explain_pod(pod: &PodRow, warnings: &NewestWarnings<'_>) -> Option<Diagnosis> {
-    if pod.problem.is_some() || !pod.is_starting() {
-        return pod.problem.clone();
+    match &pod.problem {
+        // After a reboot or a restore, a volume can keep the containers from starting again.
+        Some(problem) if pod.is_active() && pod.status.ends_with("ContainerStatusUnknown") => {
+            explain_pod_by_event(pod, warnings).or_else(|| Some(problem.clone()))
+        }
+        None if pod.is_starting() => explain_pod_by_event(pod, warnings),
+        problem => problem.clone(),
     }
+}
+
+fn explain_pod_by_event(pod: &PodRow, warnings: &NewestWarnings<'_>) -> Option<Diagnosis> {
     let object = format!("pod/{}", pod.name);
     let event = warnings.get(&(pod.namespace.as_str(), object.as_str()))?;
     // An earlier pod may have had the same name, and warnings about the start are obsolete when a pod runs.

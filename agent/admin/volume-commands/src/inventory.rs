@@ -202,12 +202,21 @@ pub(super) fn add_setting_problems(
     }
 }
 
+/// Returns the data that has the volume's files during a restore in place. No other replaced data has a problem.
+fn find_unfinished_restore<'a>(survey: &'a VolumeSurvey, volume: &LocalVolume) -> Option<&'a NodeData> {
+    let mut own_data = survey.data_of(volume).filter(|data| data.node == volume.placement.node);
+    let data =
+        own_data.find(|data| data.stored.kind == StoredVolumeKind::Replaced && data.stored.problem.is_some());
+    data.filter(|_| survey.find_directory(volume).is_none())
+}
+
 /// During a transfer, the data on all nodes may be needed.
 fn is_current(survey: &VolumeSurvey, volume: &LocalVolume, data: &NodeData) -> bool {
     let is_copy =
         matches!(data.stored.kind, StoredVolumeKind::Copy { .. } | StoredVolumeKind::IncompleteCopy);
     volume.transfer.is_some()
         || survey.find_directory(volume) == Some(data)
+        || find_unfinished_restore(survey, volume) == Some(data)
         || (is_copy && volume.copy_node.as_ref() == Some(&data.node))
 }
 
@@ -248,6 +257,9 @@ fn describe_problem(
             None if survey.silent_nodes.contains(target) => format!("{target} does not respond: {remedy}"),
             None => format!("moving to {target}"),
         });
+    }
+    if let Some(data) = find_unfinished_restore(survey, volume) {
+        return data.stored.problem.clone();
     }
     if let Some(other) = survey.find_conflict(volume) {
         return Some(format!("{} has data that may be newer: {recover}", other.node));

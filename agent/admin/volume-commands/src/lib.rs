@@ -2,6 +2,7 @@
 //!
 //! The state of a transfer is in the API, so the transfer continues after Ctrl+C or a power loss.
 
+mod applications;
 mod deleted;
 mod former_copies;
 mod inventory;
@@ -24,6 +25,7 @@ use volume_rules::{
     choose_copy_node, initial_revision, is_ephemeral_claim,
 };
 
+pub use self::applications::delete_pods_of_claim;
 pub use self::inventory::{ClaimedVolume, list_volumes};
 use self::inventory::{SurveyQuery, add_setting_problems, ask_nodes, describe_volumes, list_nodes};
 

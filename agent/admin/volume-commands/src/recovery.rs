@@ -164,7 +164,14 @@ impl VolumeCommand<'_> {
                 format!("Returning {claim} to {node}. Any writes that only {own_node} has had are missing")
             }
         });
-        self.run_recovery(&owner, &survey, data).await
+        // A recovery that has left out damaged files also ends with an error.
+        let result = self.run_recovery(&owner, &survey, data).await;
+        if result.is_err()
+            && !self.find_volume(claim).await.is_ok_and(|now| now.volume.placement != volume.placement)
+        {
+            return result;
+        }
+        result.and(self.gather_application(claim, None).await)
     }
 
     pub async fn run_recovery(

@@ -61,6 +61,11 @@ spec:
                   timeZone: &zone
                     description: Replaces spec.timeZone for this schedule.
                     type: string
+                  images:
+                    description: >-
+                      Whether backups include the images of the cluster's registry and of `kube-config load`.
+                      The default is true for backups that are newly turned on.
+                    type: boolean
                   keepDaily:
                     description: One backup is kept for each of this many days. The default is 7.
                     type: integer

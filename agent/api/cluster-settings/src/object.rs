@@ -15,7 +15,7 @@ pub const OBJECT_NAME: &str = "cluster";
 
 /// Raise it with each change of `definition.yaml`. A leader never replaces a later schema, because the API would then
 /// drop the fields that this leader does not know.
-const SCHEMA_REVISION: u32 = 1;
+const SCHEMA_REVISION: u32 = 2;
 const SCHEMA_REVISION_ANNOTATION: &str = "bramble.io/schema-revision";
 /// The leader writes the object a few times after each change.
 const MAX_WRITE_ATTEMPTS: u32 = 10;

@@ -36,6 +36,7 @@ pub struct BackupsSpec {
     pub keep_daily: Option<u16>,
     pub keep_weekly: Option<u16>,
     pub keep_monthly: Option<u16>,
+    pub images: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use agent_socket::{
     AddonLossQuery, AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery,
-    InfoQuery, JoinTokenRequest, OwnVolumeQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest,
-    ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
+    InfoQuery, JoinTokenRequest, NamespacePlanQuery, OwnVolumeQuery, PodPathQuery, ProblemQuery,
+    ReleaseDataRequest, ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -86,10 +86,21 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .handle(async |agent, request, progress| {
             agent.create_volume_command(&progress).await?.run(request).await
         })
+        .handle(async |_, agent_socket::DiskSpaceRequest { directory, bytes }, _| {
+            Ok(disk_space::make_room(&directory, disk_space::SpaceNeed::Known(bytes)).await?)
+        })
         // Backups
         .handle(async |agent, request, progress| agent.create_backup(request, &progress).await)
         .handle(async |agent, request, progress| agent.restore_backup(request, &progress).await)
         .handle(async |agent, request, progress| agent.restore_auto_backup(request, &progress).await)
+        .handle(async |agent, query, progress| agent.list_backups_of_key(query, &progress).await)
+        .handle(async |agent, query, progress| agent.read_backup_objects(query, &progress).await)
+        .handle(async |agent, NamespacePlanQuery { restore, is_dry_run }, progress| {
+            agent.create_namespace_restore(restore, &progress).await?.describe_plan(is_dry_run).await
+        })
+        .handle(async |agent, request, progress| {
+            agent.create_namespace_restore(request, &progress).await?.run().await
+        })
         .handle(async |agent, request, progress| {
             Ok(agent.backups()?.run_command(request, &progress).await.map_err(CommandError::from)?)
         })

@@ -3,16 +3,19 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use agent_socket::{AutoRestoreRequest, BackupRequest, ProgressReporter, RestoreRequest};
+use agent_socket::{
+    AutoRestoreRequest, BackupListQuery, BackupObjectQuery, BackupRequest, BackupSnapshot,
+    NamespaceRestoreRequest, ProgressReporter, RestoreRequest,
+};
 use anyhow::{Context, Result, bail, ensure};
-use auto_backup::ClusterBackup;
+use auto_backup::{ClusterBackup, NamespaceRestore, RecoveryKey, format_backup_objects};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bramble_control_plane::health::store_space::ensure_memory_for_backup;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::membership::node_name::validate_node_name;
-use bramble_control_plane::recovery::backup_verification::{VerifiedState, verify_backup};
+use bramble_control_plane::recovery::backup_verification::{VerifiedState, decrypt_records, verify_backup};
 use bramble_control_plane::recovery::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
@@ -24,7 +27,7 @@ use local_volumes::VolumeDirectories;
 use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
-use crate::maintenance::backups::restic_host;
+use crate::maintenance::backups::{node_data_sources, restic_host};
 use crate::networking::node_address;
 use crate::ports::listeners::NodeListeners;
 
@@ -33,9 +36,9 @@ const HAS_LEADER: &str =
 const HAS_FOREIGN_LEADER: &str = "another node answers as a leader, but this node does not follow it. If that node got a new card and created another cluster, run kube-config disable-node there, and then this command again";
 
 /// The lost nodes that a restore removes from the cluster. The restoring node gets their volumes.
-enum ReplacedNodes {
+enum ReplacedNodes<'a> {
     Only(Option<String>),
-    All,
+    All(&'a ClusterBackup),
 }
 
 impl NodeAgent {
@@ -101,15 +104,54 @@ impl NodeAgent {
         progress: &ProgressReporter,
     ) -> Result<()> {
         let host = restic_host(&self.config)?;
-        let backup = ClusterBackup::select(&host, &request, progress).await?;
+        let backup = ClusterBackup::select(&host, &request, self.backups().ok().as_deref(), progress).await?;
         if self.running_node().is_some_and(|node| node.state.cluster_id == backup.cluster_id()) {
-            progress.report("The cluster already runs, so only the volumes without data are restored");
+            progress.report("The cluster already runs, so only missing data is restored");
         } else {
             self.ensure_not_in_cluster()?;
             let archive = backup.download_state(&host, progress).await?;
-            self.restore_state(archive, request.address, ReplacedNodes::All, false, progress).await?;
+            self.restore_state(archive, request.address, ReplacedNodes::All(&backup), false, progress)
+                .await?;
         }
-        self.backups()?.restore_missing_volumes(&self.create_volume_command(progress).await?, backup).await
+        self.backups()?.restore_missing_data(&self.create_volume_command(progress).await?, backup).await
+    }
+
+    /// Executes `kube-config auto-backup ls --key`.
+    pub async fn list_backups_of_key(
+        &self,
+        query: BackupListQuery,
+        progress: &ProgressReporter,
+    ) -> Result<Vec<BackupSnapshot>> {
+        Ok(restic_host(&self.config)?.list_snapshots(&RecoveryKey::parse(&query.key)?, progress).await?)
+    }
+
+    /// Executes `kube-config auto-backup objects`.
+    pub async fn read_backup_objects(
+        &self,
+        query: BackupObjectQuery,
+        progress: &ProgressReporter,
+    ) -> Result<String> {
+        let (host, service) = (restic_host(&self.config)?, self.backups().ok());
+        format_backup_objects(&host, service.as_deref(), decrypt_records, query, progress).await
+    }
+
+    pub async fn create_namespace_restore<'a>(
+        &self,
+        request: NamespaceRestoreRequest,
+        progress: &'a ProgressReporter,
+    ) -> Result<NamespaceRestore<'a>> {
+        let fetcher = self.require_running_node()?.state_fetcher.clone();
+        let (service, command) = (self.backups()?, self.create_volume_command(progress).await?);
+        Ok(NamespaceRestore {
+            service,
+            command,
+            request,
+            decode: decrypt_records,
+            fetch_state: Box::new(move || {
+                let fetcher = fetcher.clone();
+                Box::pin(async move { Ok(fetcher.fetch_if_changed(None).await?.unwrap_or_default()) })
+            }),
+        })
     }
 
     /// Executes `kube-config restore`.
@@ -127,7 +169,7 @@ impl NodeAgent {
         &self,
         archive: Vec<u8>,
         requested_address: Option<IpAddr>,
-        replaced_nodes: ReplacedNodes,
+        replaced_nodes: ReplacedNodes<'_>,
         force: bool,
         progress: &ProgressReporter,
     ) -> Result<String> {
@@ -135,17 +177,19 @@ impl NodeAgent {
         self.ensure_not_in_cluster()?;
         self.ensure_machine_is_suitable(progress).await?;
         let started_at = Instant::now();
-        let (backup, VerifiedState { members, .. }) = state_backup::decode_backup(archive.into()).await?;
+        let (mut backup, VerifiedState { members, .. }) = state_backup::decode_backup(archive.into()).await?;
         let name = self.config.node_name_or_hostname();
         validate_node_name(&name)?;
         let configured_address = requested_address.or(self.config.address);
         node_address::wait_for_network(node_address::ROUTE_PROBE_ADDRESS, configured_address, progress).await;
         let address = node_address::own_address(configured_address).await?;
+        let nightly_backup =
+            if let ReplacedNodes::All(backup) = replaced_nodes { Some(backup) } else { None };
         let (replaced_nodes, advice) = match replaced_nodes {
             ReplacedNodes::Only(name) => {
                 (Vec::from_iter(name), "To replace its state by that of the backup on all nodes, add --force")
             }
-            ReplacedNodes::All => (
+            ReplacedNodes::All(_) => (
                 members.iter().map(|member| member.name.clone()).collect(),
                 "kube-config volume restore then brings back single volumes",
             ),
@@ -156,6 +200,11 @@ impl NodeAgent {
         );
         let ports = NodeListeners::bind_all(&self.config)?;
         self.delete_cluster_files()?;
+        if let Some(nightly) = nightly_backup {
+            let (host, sources) =
+                (restic_host(&self.config)?, node_data_sources(&self.config, self.runtime.loaded_images()));
+            backup.state = nightly.prepare_node(backup.state, name.clone(), &host, sources, progress).await?;
+        }
         let node = RestoringNode {
             name,
             key: cluster::pki::generate_private_key()?,
@@ -164,6 +213,7 @@ impl NodeAgent {
             api_port: self.config.api_port,
             pod_cidr: None,
             replaced_nodes,
+            moves_volumes: nightly_backup.is_none(),
         };
         let start = async {
             let state = cluster_restore::install_backup(&self.files, &backup, node)?;
@@ -214,6 +264,7 @@ impl NodeAgent {
             api_port: self.config.api_port,
             pod_cidr: state.and_then(|state| state.pod_cidr),
             replaced_nodes: Vec::new(),
+            moves_volumes: false,
         };
         let running_node = self.replace_status(super::AgentStatus::default()).running_node;
         if let Some(running_node) = &running_node {

@@ -5,14 +5,19 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use api_client::ApiClient;
-use auto_backup::{BackupControlPlane, BackupService, ResticHost, SETTINGS_STORE_KEY};
+use auto_backup::{
+    BackupControlPlane, BackupService, NodeDataSources, ResticHost, SETTINGS_STORE_KEY, StoreLister,
+};
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::peers::member_client::MemberClient;
 use bramble_control_plane::peers::member_stream::MemberStream;
 use bramble_control_plane::peers::node_stream::NodeStreamKind;
+use bramble_control_plane::recovery::backup_verification::verify_backup;
+use bramble_control_plane::recovery::incarnation::has_successor;
 use bramble_control_plane::recovery::state_backup::StateExporter;
 use bytes::Bytes;
+use cluster::backup::StateBackup;
 use cluster::raft_status::RaftStatus;
 use kubelet::EvictionSignal;
 use local_volumes::{PeerStream, VolumeCopyService};
@@ -22,6 +27,7 @@ use tokio::sync::watch;
 
 use super::store_waits::{run_while_leading, wait_for_change, wait_for_end_of_leadership};
 use crate::config::AgentConfig;
+use crate::node::cluster_images::registry_dir;
 
 pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     let eviction = config.eviction_config()?;
@@ -35,11 +41,24 @@ pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     })
 }
 
+pub fn node_data_sources(config: &AgentConfig, images: runtime::LoadedImages) -> NodeDataSources {
+    NodeDataSources {
+        data_dir: config.data_dir.clone(),
+        settings_file: config.file.clone(),
+        validate_settings: |path| AgentConfig::from_file(path).map(drop),
+        manifests_dir: config.manifests_dir.clone().unwrap_or_else(|| config.data_dir.join("manifests")),
+        static_pods_dir: config.static_pod_path.clone(),
+        registry_dir: registry_dir(&config.data_dir),
+        images,
+    }
+}
+
 pub fn start_backups(
     plane: &ControlPlane,
     cluster_id: &str,
     raft_status: &watch::Receiver<RaftStatus>,
     host: ResticHost,
+    sources: NodeDataSources,
     volumes: Arc<VolumeCopyService>,
 ) -> Arc<BackupService> {
     let cluster = ControlPlaneAccess {
@@ -50,7 +69,7 @@ pub fn start_backups(
         store_status: plane.store.status(),
         raft_status: raft_status.clone(),
     };
-    let service = BackupService::new(Box::new(cluster.clone()), host, volumes);
+    let service = BackupService::new(Box::new(cluster.clone()), host, sources, volumes);
     let server = service.clone();
     plane.stream_handlers.set(NodeStreamKind::Backups, move |MemberStream { node, stream }| {
         let server = server.clone();
@@ -115,6 +134,10 @@ impl BackupControlPlane for ControlPlaneAccess {
         self.members.roster.incarnation()
     }
 
+    async fn is_superseded(&self) -> bool {
+        has_successor(&self.members).await
+    }
+
     fn leader(&self) -> Option<String> {
         let is_leading = self.store_status.borrow().leading;
         if is_leading { Some(self.own_name().to_owned()) } else { self.raft_status.borrow().leader.clone() }
@@ -139,6 +162,11 @@ impl BackupControlPlane for ControlPlaneAccess {
         self.kv().get(key).map(|record| record.value)
     }
 
+    fn create_store_lister(&self) -> StoreLister {
+        let access = self.clone();
+        Box::new(move |prefix| access.kv().list(prefix, None, 0).records)
+    }
+
     async fn write_store(&self, key: &str, value: Bytes) -> io::Result<()> {
         let write = KvWrite { key: key.to_owned(), precondition: Precondition::Any, value: Some(value) };
         self.kv().commit(Txn { writes: vec![write] }).await.map(drop).map_err(io::Error::other)
@@ -146,6 +174,11 @@ impl BackupControlPlane for ControlPlaneAccess {
 
     async fn export_state(&self) -> io::Result<Bytes> {
         self.exporter.export_if_changed(None).await.map(Option::unwrap_or_default).map_err(io::Error::other)
+    }
+
+    async fn verify_state(&self, state: Vec<u8>) -> io::Result<()> {
+        let verify = move || verify_backup(&StateBackup::read(&mut &state[..])?).map(drop);
+        sys::run_at_low_priority("backup-verify", verify).await?.map_err(io::Error::other)
     }
 
     async fn create_administrator_client(&self) -> io::Result<ApiClient> {

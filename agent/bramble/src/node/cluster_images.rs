@@ -116,7 +116,7 @@ impl ClusterImages {
         // This fails when the node stops.
         while settings.wait_for(|settings| settings.enabled).await.is_ok() {
             tokio::select! {
-                () = self.run_registry(registry, runtime_password) => {}
+                () = self.run_registry(registry, settings.clone(), runtime_password) => {}
                 _ = settings.wait_for(|settings| !settings.enabled) => {}
             }
             self.sharing.set_cluster_registry(None);
@@ -124,7 +124,12 @@ impl ClusterImages {
         }
     }
 
-    async fn run_registry(&self, registry: &Arc<ImageRegistry>, runtime_password: &str) {
+    async fn run_registry(
+        &self,
+        registry: &Arc<ImageRegistry>,
+        settings: watch::Receiver<RegistrySettings>,
+        runtime_password: &str,
+    ) {
         let listener = self.bind_registry_port().await;
         tracing::info!(port = REGISTRY_PORT, "started image registry");
         let shutdown = CancellationToken::new();
@@ -138,7 +143,7 @@ impl ClusterImages {
         let _stop_connections = shutdown.drop_guard();
         tokio::join!(
             registry.maintain(),
-            self.keep_registry_names_updated(runtime_password),
+            self.keep_registry_names_updated(settings, runtime_password),
             port.serve(move |client| {
                 let (client, roster) = (Arc::new(client), roster.clone());
                 router.clone().layer(map_request(move |mut request: Request| {
@@ -170,12 +175,18 @@ impl ClusterImages {
     }
 
     /// Tells the runtime which names in image references mean the cluster's registry.
-    async fn keep_registry_names_updated(&self, runtime_password: &str) {
+    async fn keep_registry_names_updated(
+        &self,
+        mut registry_settings: watch::Receiver<RegistrySettings>,
+        runtime_password: &str,
+    ) {
         let (mut members, mut settings) = (self.members.roster.subscribe(), self.address_settings.clone());
         loop {
             let cluster_address =
                 settings.borrow_and_update().as_ref().and_then(|settings| settings.cluster_address);
-            let hosts = registry_hosts(&members.borrow_and_update(), cluster_address, &self.domain);
+            let mut hosts = registry_hosts(&members.borrow_and_update(), cluster_address, &self.domain);
+            let aliases = registry_settings.borrow_and_update().aliases.clone();
+            hosts.extend(aliases.iter().map(|host| format!("{host}:{REGISTRY_PORT}")));
             self.sharing.set_cluster_registry(Some(ClusterRegistry {
                 hosts,
                 address: SocketAddr::from(([127, 0, 0, 1], REGISTRY_PORT)),
@@ -184,6 +195,7 @@ impl ClusterImages {
             tokio::select! {
                 Ok(()) = members.changed() => {}
                 Ok(()) = settings.changed() => {}
+                Ok(()) = registry_settings.changed() => {}
                 else => return,
             }
         }

@@ -28,7 +28,7 @@ use store::{Kv, Store};
 use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
-use crate::maintenance::backups::{restic_host, start_backups};
+use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
 use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
@@ -80,6 +80,7 @@ pub struct NodeStartConfig {
     pub settings: Arc<NodeSettings>,
     pub runtime: Arc<dyn ContainerRuntime>,
     pub image_sharing: Arc<runtime::ImageSharing>,
+    pub loaded_images: runtime::LoadedImages,
     pub files: NodeFiles,
     /// The listening sockets of the node.
     pub ports: NodeListeners,
@@ -96,6 +97,7 @@ impl RunningNode {
             settings,
             runtime,
             image_sharing,
+            loaded_images,
             files,
             ports,
             state,
@@ -166,8 +168,14 @@ impl RunningNode {
             node_routes,
             usage.own_report.clone(),
         )?;
-        let backups =
-            start_backups(&plane, &state.cluster_id, &raft_status, restic_host(&config)?, volume_copies);
+        let backups = start_backups(
+            &plane,
+            &state.cluster_id,
+            &raft_status,
+            restic_host(&config)?,
+            node_data_sources(&config, loaded_images),
+            volume_copies,
+        );
         let address_section = starter.start_settings(backups.clone())?;
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);

@@ -25,28 +25,46 @@ const BLANK_BYTES: u64 = 1 << 20;
 
 /// A device in the output of lsblk.
 #[derive(Debug, Deserialize)]
-struct ListedDevice {
-    path: PathBuf,
+pub(crate) struct ListedDevice {
+    pub path: PathBuf,
     #[serde(rename = "maj:min")]
     number: String,
-    size: u64,
-    model: Option<String>,
+    pub size: u64,
+    pub model: Option<String>,
     #[serde(rename = "ro")]
-    is_read_only: bool,
+    pub is_read_only: bool,
     mountpoints: Vec<Option<String>>,
     #[serde(default)]
     children: Vec<ListedDevice>,
 }
 
 #[derive(Deserialize)]
-struct DeviceList {
+pub(crate) struct DeviceList {
     blockdevices: Vec<ListedDevice>,
+}
+
+impl DeviceList {
+    pub(crate) fn parse(lsblk_output: &str) -> Result<Vec<ListedDevice>> {
+        Ok(serde_json::from_str::<Self>(lsblk_output).map_err(DataDiskError::DeviceList)?.blockdevices)
+    }
+}
+
+pub(crate) fn run_lsblk() -> Result<String> {
+    LSBLK.run(|lsblk| lsblk.args(["--json", "--bytes", "-o", "NAME,PATH,MAJ:MIN,SIZE,MODEL,RO,MOUNTPOINTS"]))
 }
 
 impl ListedDevice {
     /// Returns this device, its partitions, and what is built on them.
-    fn with_descendants(&self) -> Vec<&ListedDevice> {
+    pub(crate) fn with_descendants(&self) -> Vec<&ListedDevice> {
         [self].into_iter().chain(self.children.iter().flat_map(Self::with_descendants)).collect()
+    }
+
+    pub(crate) fn find(&self, number: &str) -> Option<&ListedDevice> {
+        self.with_descendants().into_iter().find(|device| device.number == number)
+    }
+
+    pub(crate) fn is_system_disk(&self) -> bool {
+        self.mount_points().any(|mount_point| SYSTEM_MOUNT_POINTS.contains(&mount_point))
     }
 
     fn mount_points(&self) -> impl Iterator<Item = &str> {
@@ -69,12 +87,7 @@ pub struct BlockDevice {
 impl BlockDevice {
     pub(crate) fn find_unused(path: &Path) -> Result<Self> {
         let number = read_device_number(path)?;
-        let columns = "NAME,PATH,MAJ:MIN,SIZE,MODEL,RO,MOUNTPOINTS";
-        let device = Self::select(
-            &LSBLK.run(|lsblk| lsblk.args(["--json", "--bytes", "-o", columns]))?,
-            &number,
-            path,
-        )?;
+        let device = Self::select(&run_lsblk()?, &number, path)?;
         // An exclusive open also detects use by RAID, LVM and the mounts of other namespaces.
         match rustix::fs::open(path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
             Ok(_) => Ok(device),
@@ -87,12 +100,10 @@ impl BlockDevice {
     }
 
     fn select(lsblk_output: &str, number: &str, path: &Path) -> Result<Self> {
-        let list: DeviceList = serde_json::from_str(lsblk_output).map_err(DataDiskError::DeviceList)?;
-        let found = list.blockdevices.iter().find_map(|disk| {
-            Some((disk, disk.with_descendants().into_iter().find(|device| device.number == number)?))
-        });
+        let disks = DeviceList::parse(lsblk_output)?;
+        let found = disks.iter().find_map(|disk| Some((disk, disk.find(number)?)));
         let (disk, device) = found.ok_or_else(|| DataDiskError::NotADisk(path.to_owned()))?;
-        if disk.mount_points().any(|mount_point| SYSTEM_MOUNT_POINTS.contains(&mount_point)) {
+        if disk.is_system_disk() {
             return Err(DataDiskError::SystemDisk(path.to_owned()));
         }
         if let Some(mount_point) = device.mount_points().next() {
@@ -139,18 +150,11 @@ impl BlockDevice {
         }
         Ok(if !descriptions.is_empty() {
             DiskContent::Other(descriptions.join(", "))
-        } else if self.begins_with_zeros()? {
+        } else if begins_with_zeros(&self.path)? {
             DiskContent::Nothing
         } else {
             DiskContent::Other("data of an unknown format".to_owned())
         })
-    }
-
-    fn begins_with_zeros(&self) -> Result<bool> {
-        let mut bytes = Vec::new();
-        let result = File::open(&self.path).and_then(|file| file.take(BLANK_BYTES).read_to_end(&mut bytes));
-        result.map_err(file_error("read", &self.path))?;
-        Ok(bytes.iter().all(|byte| *byte == 0))
     }
 
     /// Replaces everything on the device with one file system.
@@ -201,20 +205,22 @@ fn read_member_name(root: &Path) -> Option<String> {
     Some(state["member"]["name"].as_str()?.to_owned())
 }
 
-/// Returns `None` if the device has no file system.
-pub fn read_file_system_uuid(device: &Path) -> Result<Option<String>> {
-    Ok(Signature::probe(device)?.value("UUID").map(str::to_owned))
+pub(crate) fn begins_with_zeros(device: &Path) -> Result<bool> {
+    let mut bytes = Vec::new();
+    let result = File::open(device).and_then(|file| file.take(BLANK_BYTES).read_to_end(&mut bytes));
+    result.map_err(file_error("read", device))?;
+    Ok(!bytes.is_empty() && bytes.iter().all(|byte| *byte == 0))
 }
 
 /// What blkid finds on a device, as lines of `KEY=value`.
-struct Signature(String);
+pub(crate) struct Signature(String);
 
 impl Signature {
-    fn probe(device: &Path) -> Result<Self> {
-        run_blkid(|blkid| blkid.args(["-p", "-o", "export"]).arg(device)).map(Self)
+    pub(crate) fn probe(device: &Path) -> Result<Self> {
+        run_blkid(|blkid| blkid.args(["-p", "--no-encoding", "-o", "export"]).arg(device)).map(Self)
     }
 
-    fn value(&self, key: &str) -> Option<&str> {
+    pub(crate) fn value(&self, key: &str) -> Option<&str> {
         self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
     }
 
@@ -222,7 +228,7 @@ impl Signature {
         self.value("TYPE") == Some("ext4") && self.value("LABEL") == Some(label)
     }
 
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         match (self.value("TYPE"), self.value("LABEL")) {
             (Some(kind), Some(label)) => Some(format!("{kind} \"{}\"", label.replace("\\ ", " "))),
             (Some(kind), None) => Some(kind.to_owned()),

@@ -3,6 +3,7 @@
 //! Setup can be repeated safely: after a restart of the agent, existing volumes and mounts are reused.
 
 pub(crate) mod atomic_writer;
+mod awaited_data;
 mod claims;
 pub(crate) mod exposed_mounts;
 mod host_path;
@@ -86,6 +87,14 @@ pub enum VolumeError {
     VolumeOnOtherNode { claim: String, nodes: String },
     #[error("hostPath type check failed: {path} is not {expected}")]
     HostPathType { path: String, expected: &'static str },
+    #[error(
+        "{0} had data before the cluster was restored, and is empty on this node: mount its disk or put the files \
+         back. To start without the data, type `{command}`",
+        command = local_volumes::format_start_empty_command(.0)
+    )]
+    AwaitedData(std::path::PathBuf),
+    #[error("{0} is missing, and is created when the API confirms that a restore does not await its data")]
+    UnknownHostData(std::path::PathBuf),
     #[error("hostPath type {0:?} is unknown")]
     UnknownHostPathType(String),
     #[error("the agent of this node may not mount file systems: run it as root")]
@@ -144,6 +153,7 @@ impl VolumeMounter<'_> {
     async fn mount_volume(&self, volume: &Volume) -> Result<(), VolumeError> {
         let dir = self.pod_dir.volume_dir(validate_volume_name(&volume.name)?);
         if let Some(source) = &volume.host_path {
+            self.ensure_no_data_is_awaited(source.path.as_ref()).await?;
             return set_up_host_path(source).await;
         }
         if let Some(claim) = &volume.persistent_volume_claim {

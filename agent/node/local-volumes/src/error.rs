@@ -29,6 +29,17 @@ pub enum LocalVolumeError {
     SymbolicLink(PathBuf),
     #[error("the volume is being moved to another node")]
     Moving,
+    #[error("the volume is getting files from a backup")]
+    BeingRestored,
+    #[error(
+        "{MISSING_DIRECTORY_PREFIX} is being restored. If that command was interrupted, continue with \
+         `kube-config volume restore {claim} --at {backup}`"
+    )]
+    RestoreIncomplete { claim: String, backup: String },
+    #[error(
+        "{0:?} in the volume is a file or a symbolic link, and not a directory: restore that path instead"
+    )]
+    NotADirectory(PathBuf),
     #[error("a deleted pod may still write to the volume, and has not ended yet")]
     PreviousPodRuns,
     #[error(transparent)]

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -19,6 +19,8 @@ pub(crate) struct VolumeGuards {
     pub keeper: Mutex<SnapshotCounter>,
     /// The revision of the PersistentVolume at which the last changes of a move were sent.
     pub stopped_at_revision: AtomicU64,
+    /// True while a restore needs the directory without pods.
+    pub is_being_restored: AtomicBool,
     /// Held while a scratch directory is deleted. That changes the ctime of each file of a volume that has just arrived.
     pub deletion: Arc<Mutex<()>>,
     current_move: Mutex<Option<MoveState>>,

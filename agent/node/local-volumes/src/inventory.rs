@@ -14,7 +14,7 @@ use crate::directories::{RECORDS_DIR, VolumeDirectories, parse_volume_name, repl
 use crate::error::{LocalVolumeError, file_error};
 use crate::records::{RecordFile, list_recorded_volumes};
 use crate::retention_file::{RetentionFile, is_being_erased, parse_deletion_time};
-use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy};
+use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy, read_backup_id};
 use crate::usage::measure_directory;
 
 /// An empty file in a copy. Its modification time says when the copy was found to be current.
@@ -166,6 +166,9 @@ impl VolumeDirectories {
                 (file.retentions.get(id).copied().unwrap_or_default(), file.specs.get(&volume).cloned());
             Box::new(DeletionDetails { age_seconds: seconds_since(time), retention, copy_history, spec })
         });
-        describe(volume, path, StoredVolumeKind::Replaced, details)
+        let problem = read_backup_id(&path).map(|backup| {
+            LocalVolumeError::RestoreIncomplete { claim: details.origin.claim.clone(), backup }.to_string()
+        });
+        StoredVolume { problem, ..describe(volume, path, StoredVolumeKind::Replaced, details) }
     }
 }

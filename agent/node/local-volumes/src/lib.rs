@@ -10,6 +10,7 @@ mod deleted;
 mod directories;
 mod error;
 mod guards;
+mod host_data;
 mod inventory;
 mod pause;
 mod quota;
@@ -23,9 +24,17 @@ mod volumes;
 
 pub use directories::{VolumeDirectories, replace_file};
 pub use error::LocalVolumeError;
+pub use host_data::{
+    AWAITED_DATA_PREFIX, INSTALLATION_MARKER, UNFINISHED_RESTORE_DIR, awaited_data_annotation,
+    format_start_empty_command, has_host_data, is_application_path,
+};
 pub use inventory::{describe_copy, measure_used_bytes};
 pub use quota::has_project_quotas;
+pub use service::restores::{
+    DAMAGED_FILES_DIR, DOWNLOADED_FILES_DIR, MISSING_FILES_LIST, StoppedVolume, VolumeRestore,
+};
 pub use service::{BackedUpVolume, PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
+pub use storage::restored_files::{ConfinedDirectory, walk_private_tree};
 pub use usage::{DirectoryUsage, UsageAmounts};
 pub use volume_rules::VolumePriorUse;
 pub use volumes::{LocalVolumes, NodeIdentity};

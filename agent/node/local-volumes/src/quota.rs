@@ -162,6 +162,12 @@ pub(crate) fn assign_file(tree: &Path, file: &File) -> io::Result<()> {
     assign_project(file, project_of_directory(&File::open(tree)?)?)
 }
 
+/// New files in `directory` then have the project of `tree`, if that tree has one.
+pub(crate) fn share_project(tree: &Path, directory: &Path) -> io::Result<()> {
+    assigned_project(&File::open(tree)?)
+        .map_or(Ok(()), |project| assign_project(&File::open(directory)?, project))
+}
+
 /// Changes the limit of a directory that has one.
 pub(crate) fn update_limit(path: &Path, bytes: u64) -> Result<(), LocalVolumeError> {
     let has_limit = File::open(path).is_ok_and(|directory| assigned_project(&directory).is_some());

@@ -9,9 +9,11 @@
 //! PARENT/.copies/VOLUME.sent        on the old node of a move, the version of each file that the new node has got
 //! PARENT/.copies/VOLUME.*.scratch-* the files of a move that is under way, or a copy that is being deleted
 //! PARENT/.replaced/VOLUME.TIME*     data that was put aside; with `.deleted` after the time, the data of a deleted volume
+//! PARENT/.replaced/VOLUME.restoring the files of a restore in place, while the volume has no directory
 //! ```
 
 mod former_data;
+pub(crate) mod restored_files;
 
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -34,6 +36,8 @@ use crate::scratch::ScratchDirectory;
 
 pub(crate) const COPIES_DIR: &str = ".copies";
 pub(crate) const REPLACED_DIR: &str = ".replaced";
+const RESTORING_EXTENSION: &str = "restoring";
+pub(crate) const BACKUP_ID_FILE: &str = "backup";
 /// A message names this many files.
 const MAX_NAMED_FILES: usize = 10;
 
@@ -80,6 +84,12 @@ pub(crate) fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVo
     rename().map_err(file_error(source))
 }
 
+/// Returns `None` unless `path` is the directory of a restore in place. Other directories have the files of pods.
+pub(crate) fn read_backup_id(path: &Path) -> Option<String> {
+    path.extension().filter(|extension| *extension == RESTORING_EXTENSION)?;
+    fs::read_to_string(path.join(BACKUP_ID_FILE)).ok()
+}
+
 pub(crate) struct VolumeFiles<'a> {
     pub directories: &'a VolumeDirectories,
     pub guards: Arc<VolumeGuards>,
@@ -114,6 +124,19 @@ impl VolumeFiles<'_> {
         ScratchDirectory::next_to(self.copy_store().path(), self.guards.deletion.clone())
     }
 
+    pub(crate) fn restoring_path(&self) -> PathBuf {
+        self.directory
+            .with_file_name(REPLACED_DIR)
+            .join(format!("{}.{RESTORING_EXTENSION}", self.volume.name))
+    }
+
+    /// Fails if the directory is missing because of a restore in place.
+    pub(crate) fn check_not_restoring(&self) -> Result<(), LocalVolumeError> {
+        read_backup_id(&self.restoring_path()).map_or(Ok(()), |backup| {
+            Err(LocalVolumeError::RestoreIncomplete { claim: self.volume.claim.clone(), backup })
+        })
+    }
+
     fn has_size_limit(&self) -> bool {
         self.volume.size_limit.is_some() && quota::has_project_quotas(self.copy_store().path())
     }
@@ -137,7 +160,7 @@ impl VolumeFiles<'_> {
     }
 
     /// Returns the new path, or `None` if there is nothing at `path`.
-    fn put_aside(&self, path: &Path, suffix: &str) -> Result<Option<PathBuf>, LocalVolumeError> {
+    pub(crate) fn put_aside(&self, path: &Path, suffix: &str) -> Result<Option<PathBuf>, LocalVolumeError> {
         if ignore_missing(path.symlink_metadata()).map_err(file_error(path))?.is_none() {
             return Ok(None);
         }

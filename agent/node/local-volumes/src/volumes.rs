@@ -110,7 +110,10 @@ impl LocalVolumes {
             return self.directories.prepare_directory(path, prior_use);
         };
         match self.with_keeper(&volume, path, |keeper| keeper.check_use(volume.placement.epoch)) {
-            Ok(()) | Err(LocalVolumeError::Refused(VolumeRefusal::DirectoryMissing)) => {}
+            Ok(()) => {}
+            Err(LocalVolumeError::Refused(VolumeRefusal::DirectoryMissing)) => {
+                self.files(&volume, path).check_not_restoring()?
+            }
             Err(error) => return Err(error),
         }
         self.directories.prepare_directory(path, prior_use)?;
@@ -124,6 +127,10 @@ impl LocalVolumes {
         self.with_keeper(&volume, path, |keeper| keeper.begin_use(volume.placement.epoch))
     }
 
+    pub fn is_provisioned(object: &PersistentVolume) -> bool {
+        LocalVolume::parse(object).is_some()
+    }
+
     /// Whether a new pod has to wait for the deleted ones. A move that is given up lets new pods start while the pods
     /// that it has deleted may still write.
     pub fn needs_deleted_pods_to_end(object: &PersistentVolume) -> bool {
@@ -134,11 +141,14 @@ impl LocalVolumes {
     /// A move marks the volume and then looks for links, and a mount does it in the opposite order. So one of them
     /// notices the other, even if the mount has read the volume before the move began.
     fn check_not_moving(&self, object: &PersistentVolume) -> Result<(), LocalVolumeError> {
-        let is_moving = LocalVolume::parse(object).is_some_and(|volume| {
-            volume.is_stopped()
-                || api_client::resource_version_number(object)
-                    < self.guards(&volume.name).stopped_at_revision.load(Ordering::SeqCst)
-        });
+        let Some(volume) = LocalVolume::parse(object) else { return Ok(()) };
+        let guards = self.guards(&volume.name);
+        if guards.is_being_restored.load(Ordering::SeqCst) {
+            return Err(LocalVolumeError::BeingRestored);
+        }
+        let is_moving = volume.is_stopped()
+            || api_client::resource_version_number(object)
+                < guards.stopped_at_revision.load(Ordering::SeqCst);
         if is_moving { Err(LocalVolumeError::Moving) } else { Ok(()) }
     }
 

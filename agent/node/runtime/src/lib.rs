@@ -56,6 +56,7 @@ pub use helper::run_helper_subcommand;
 pub use image::layers::image_sharing::{ClusterRegistry, ImageSharing, ImageSharingGuard};
 pub use image::layers::shared_layers::{SHARED_LAYER_LIFETIME, SharedLayers};
 pub use image::layers::source::{LayerContent, LayerSource};
+pub use image::loaded::{LoadedImage, LoadedImages};
 pub use image::manifest::{format_sha256_digest, is_sha256_digest, sha256_digest};
 pub use image::reference::repository_name;
 pub use image::reference_parser::{is_valid_repository_name, is_valid_tag};
@@ -101,6 +102,10 @@ impl LibcontainerRuntime {
     /// The connections of this node's images with its cluster.
     pub fn image_sharing(&self) -> Arc<ImageSharing> {
         self.images.sharing.clone()
+    }
+
+    pub fn loaded_images(&self) -> LoadedImages {
+        LoadedImages(self.images.clone())
     }
 
     /// Replaces the settings of registries for the next pulls.

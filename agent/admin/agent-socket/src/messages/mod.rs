@@ -4,6 +4,7 @@ pub(crate) mod addon;
 pub(crate) mod address;
 pub(crate) mod auto_backup;
 pub(crate) mod backup;
+pub(crate) mod backup_contents;
 pub(crate) mod catch_up;
 pub(crate) mod image;
 pub(crate) mod node;

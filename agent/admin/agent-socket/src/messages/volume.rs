@@ -89,6 +89,17 @@ pub enum VolumeRestoreRequest {
         at: Option<String>,
         node: Option<String>,
     },
+    /// Like `Restore`, and erases the files that differ from the backup if there is no room to keep them.
+    Overwrite { claim: ClaimName, at: Option<String> },
+    /// `path` is relative to the volume's directory.
+    RestorePath { claim: ClaimName, at: Option<String>, path: String },
+}
+
+/// Frees space for data that `kube-config` is about to write to an existing directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DiskSpaceRequest {
+    pub directory: PathBuf,
+    pub bytes: u64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

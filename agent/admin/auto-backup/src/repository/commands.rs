@@ -3,7 +3,6 @@
 
 use std::fs;
 
-use agent_socket::{BackupRetention, BackupSnapshot};
 use disk_space::{SpaceNeed, make_room_blocking};
 use jiff::Timestamp;
 use local_volumes::{BackedUpVolume, LocalVolumeError};
@@ -14,28 +13,36 @@ use volume_copy::{CopyError, DirectorySnapshot};
 use super::process::{KNOWN_HOSTS_FILE, ResticSession, RunMode, SKIPPED_SNAPSHOT_TEXT};
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::failure::FailureCause;
+use crate::rules::locks::RepositoryLock;
+use crate::rules::losses::DAMAGED_TAG;
 use crate::rules::snapshots::{
-    COMPLETE_TAG, STATE_TAGS, SnapshotList, SnapshotOrigin, UNVERIFIED_TAG, format_volume_tags,
+    COMPLETE_TAG, EXTRA_TAG, STATE_TAGS, SnapshotList, SnapshotOrigin, UNVERIFIED_TAG, format_volume_tags,
     parse_snapshots,
 };
 
 const STATE_FILE: &str = "cluster.backup";
-/// Weekly checks read all data within a quarter of a year.
-const CHECKED_PARTS: u32 = 12;
 /// A file is read in place if it has not changed for this many seconds. If such a file changes while restic runs, the
 /// next attempt copies more files. The last attempt copies all files.
 const UNCHANGED_SECONDS: [i64; 4] = [60, 600, 2 * 24 * 3600, i64::MAX];
 /// For a disk that has no room for the files that have changed recently.
 const MIN_UNCHANGED_SECONDS: i64 = 3;
 
+/// `restic tag` needs an exclusive lock, and a rehearsal has the same schedule as the real cluster.
+fn lock_option(origin: &SnapshotOrigin) -> &'static str {
+    if origin.waits_for_locks { "--retry-lock=30m" } else { "--retry-lock=0s" }
+}
+
 impl ResticSession {
     /// Creates the repository unless it exists. Returns whether it is new.
-    pub(crate) fn ensure_repository(&self, cluster_id: &str) -> Result<bool> {
+    pub(crate) fn ensure_repository(&self, cluster_id: &str, may_create: bool) -> Result<bool> {
         match self.list_snapshots() {
             Ok(list) if list.snapshots.iter().all(|snapshot| snapshot.cluster_id == cluster_id) => Ok(false),
             Ok(_) => Err(AutoBackupError::OtherCluster),
             Err(error) if error.cause() == FailureCause::WrongPassword => {
                 Err(AutoBackupError::UnknownRepository)
+            }
+            Err(error) if error.cause() == FailureCause::RepositoryMissing && !may_create => {
+                Err(AutoBackupError::KeyWithoutRepository)
             }
             Err(error) if error.cause() == FailureCause::RepositoryMissing => {
                 self.run(RunMode::Quick, &["init"]).map(|_| true)
@@ -50,9 +57,28 @@ impl ResticSession {
     }
 
     pub(crate) fn list_snapshots(&self) -> Result<SnapshotList> {
+        self.read_snapshots(RunMode::Quick)
+    }
+
+    /// A list needs a request for each snapshot, and a few repeated requests must not fail a backup or a check.
+    pub(crate) fn list_snapshots_with_retries(&self) -> Result<SnapshotList> {
+        self.read_snapshots(RunMode::Long)
+    }
+
+    fn read_snapshots(&self, mode: RunMode<'_>) -> Result<SnapshotList> {
         let (output, messages) = self.run_with_messages(
-            RunMode::Quick,
-            &["snapshots", "--no-lock", "--json", "--tag", COMPLETE_TAG],
+            mode,
+            &[
+                "snapshots",
+                "--no-lock",
+                "--json",
+                "--tag",
+                COMPLETE_TAG,
+                "--tag",
+                EXTRA_TAG,
+                "--tag",
+                DAMAGED_TAG,
+            ],
         )?;
         Ok(SnapshotList {
             snapshots: parse_snapshots(&output)?,
@@ -60,15 +86,15 @@ impl ResticSession {
         })
     }
 
-    /// Returns the host name in each lock. It is empty for a lock that cannot be read.
-    pub(crate) fn list_lock_owners(&self) -> Result<Vec<String>> {
-        let read_owner = |id: &str| {
-            let lock = self.run(RunMode::Quick, &["cat", "lock", "--no-lock", id]).unwrap_or_default();
-            let lock: serde_json::Value = serde_json::from_slice(&lock).unwrap_or_default();
-            lock["hostname"].as_str().unwrap_or_default().to_owned()
+    pub(crate) fn list_locks(&self) -> Result<Vec<RepositoryLock>> {
+        let read_lock = |id: &str| {
+            let output = self.run(RunMode::Quick, &["cat", "lock", "--no-lock", id]);
+            let is_damaged = output.as_ref().is_err_and(|error| error.cause() == FailureCause::Damaged);
+            let lock = serde_json::from_slice(&output.unwrap_or_default()).unwrap_or_default();
+            RepositoryLock { id: id.to_owned(), is_damaged, ..lock }
         };
         let ids = self.run(RunMode::Quick, &["list", "locks", "--no-lock"])?;
-        Ok(String::from_utf8_lossy(&ids).lines().map(read_owner).collect())
+        Ok(String::from_utf8_lossy(&ids).lines().map(read_lock).collect())
     }
 
     /// Unless `are_all_stale` is set, this removes only the locks that have not been renewed for 30 minutes.
@@ -77,17 +103,24 @@ impl ResticSession {
     }
 
     /// Saves a path in the working directory, and returns the ID of the snapshot.
-    fn save(&self, origin: &SnapshotOrigin, tags: &str, path: &str) -> Result<String> {
+    pub(crate) fn save(&self, origin: &SnapshotOrigin, tags: &str, path: &str) -> Result<String> {
         #[derive(Deserialize)]
         struct Summary {
             snapshot_id: String,
         }
         let time = origin.time.strftime("%F %T").to_string();
-        let labels = ["--host", &origin.cluster_id, "--time", &time, "--tag", tags];
+        let tags = origin.add_lineage_tags(tags);
+        let labels = ["--host", &origin.cluster_id, "--time", &time, "--tag", &tags, lock_option(origin)];
         let command = ["backup", "--json", "--no-scan", "--read-concurrency=1", path];
         let output = self.run(RunMode::Long, &[&command[..], &labels].concat())?;
         let last_line = output.trim_ascii().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
         Ok(serde_json::from_slice::<Summary>(last_line)?.snapshot_id)
+    }
+
+    /// Replaces the tags of a snapshot that was saved with [`UNVERIFIED_TAG`].
+    pub(crate) fn mark_complete(&self, origin: &SnapshotOrigin, tags: &str, id: &str) -> Result<()> {
+        self.run(RunMode::Long, &["tag", "--set", &origin.add_lineage_tags(tags), lock_option(origin), id])
+            .map(drop)
     }
 
     pub(crate) fn save_state(&self, origin: &SnapshotOrigin, state: bytes::Bytes) -> Result<()> {
@@ -97,7 +130,7 @@ impl ResticSession {
     }
 
     pub(crate) fn read_state(&self, id: &str) -> Result<Vec<u8>> {
-        self.run(RunMode::Long, &["dump", "--no-lock", id, STATE_FILE])
+        self.run_with_index_repair(&["dump", "--no-lock", id, STATE_FILE])
     }
 
     pub(crate) fn save_volume(&self, origin: &SnapshotOrigin, source: &BackedUpVolume) -> Result<()> {
@@ -122,7 +155,7 @@ impl ResticSession {
             if !matches!(result, Err(AutoBackupError::Volume(LocalVolumeError::Copy(CopyError::Changed(_)))))
             {
                 let tags = format_volume_tags(&volume.claim, &volume.name);
-                return self.run(RunMode::Long, &["tag", "--set", &tags, &result?]).map(drop);
+                return self.mark_complete(origin, &tags, &result?);
             }
             if self.config.cancellation.is_cancelled() {
                 return Err(AutoBackupError::Interrupted);
@@ -149,45 +182,5 @@ impl ResticSession {
             snapshot.verify().map_err(LocalVolumeError::Copy)?;
         }
         result
-    }
-
-    /// Returns the name under which the files are listed as the copy of a former volume.
-    pub(crate) fn download_volume(
-        &self,
-        snapshot: &BackupSnapshot,
-        target: &BackedUpVolume,
-    ) -> Result<String> {
-        #[derive(Deserialize)]
-        struct Stats {
-            total_size: u64,
-        }
-        let name = format!("pvc-backup-{}", snapshot.id);
-        target.import_copy(&name, |directory| {
-            let stats = self.run(RunMode::Long, &["stats", "--no-lock", "--json", &snapshot.id])?;
-            let need = SpaceNeed::Known(serde_json::from_slice::<Stats>(&stats)?.total_size);
-            // The size includes the holes of sparse files, so the files may fit in spite of an error.
-            let _ = make_room_blocking(directory, need);
-            let arguments =
-                ["restore", "--no-lock", "--sparse", &snapshot.id, "--target", &directory.to_string_lossy()];
-            self.run(RunMode::Download(directory), &arguments).map(|_| directory.join(&snapshot.claim))
-        })?;
-        Ok(name)
-    }
-
-    /// Old backups are deleted only after the repository has passed the check.
-    pub(crate) fn check_and_prune(&self, passed_checks: u32, retention: BackupRetention) -> Result<()> {
-        let subset = format!("--read-data-subset={}/{CHECKED_PARTS}", passed_checks % CHECKED_PARTS + 1);
-        self.run(RunMode::Long, &["check", &subset])?;
-        self.run(RunMode::Long, &["forget", "--tag", UNVERIFIED_TAG, "--unsafe-allow-remove-all"])?;
-        // With `--keep-within`, a backup after an accident does not displace the backup of the night before.
-        let BackupRetention { daily, weekly, monthly } = retention;
-        let forget = format!(
-            "forget --tag={COMPLETE_TAG} --group-by=host,tags --keep-within=2d --keep-daily={daily} \
-             --keep-weekly={weekly} --keep-monthly={monthly}"
-        );
-        self.run(RunMode::Long, &forget.split(' ').collect::<Vec<_>>())?;
-        // Repacking needs free space, so the packs that are entirely unused are deleted first.
-        self.run(RunMode::Long, &["prune", "--max-repack-size=0"])?;
-        self.run(RunMode::Long, &["prune"]).map(drop)
     }
 }

@@ -1,77 +1,134 @@
-//! Opens a repository on a disk or in a directory of this node.
+//! Opens a repository on a disk, on a share or in a directory of this node. Only threads of their own touch the target,
+//! so a dead disk or server blocks no other work of the agent.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::fd::AsRawFd;
+mod disk;
+mod files;
+mod mount;
+mod share;
+
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use local_volumes::VolumeDirectories;
-use nix::sched::CloneFlags;
-use rustix::mount::MountPropagationFlags;
+use rustix::fs::Access;
+use rustix::io::Errno;
+use tokio::sync::Mutex;
 
+pub use self::disk::measure_free_space;
+pub(super) use self::files::{remove_durably, write_durably};
+use self::mount::PrivateMount;
+pub(super) use self::mount::enter_private_namespaces;
 use crate::error::{Result, io_error};
 use crate::rules::failure::FailureCause;
-use crate::rules::recovery_key::RepositoryPath;
+use crate::rules::location::RepositoryPath;
 
-/// A disk has to spin up, and a share whose server is off never answers.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(90);
+/// A NAS has to spin up its disks, and a hard mount whose server is off never answers.
+const SHARE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Includes the check of the file system. An absent disk is detected without waiting.
+const DISK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Gives the calling thread mounts and a host name of its own, which end with the thread.
-pub(super) fn enter_private_namespaces() -> io::Result<()> {
-    nix::sched::unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
-    Ok(rustix::mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+/// Locked while a target is opened or unmounted, so repeated attempts do not add threads that wait for a dead target.
+type TargetSlot = Arc<Mutex<Weak<OpenTarget>>>;
+
+/// All connections to a repository share one mount.
+static TARGET_SLOTS: Mutex<Vec<(RepositoryPath, TargetSlot)>> = Mutex::const_new(Vec::new());
+
+async fn find_slot(location: &RepositoryPath) -> TargetSlot {
+    let mut slots = TARGET_SLOTS.lock().await;
+    slots.retain(|(_, slot)| Arc::strong_count(slot) > 1);
+    if let Some((_, slot)) = slots.iter().find(|(other, _)| other.is_same_repository(location)) {
+        return slot.clone();
+    }
+    let slot = TargetSlot::default();
+    slots.push((location.clone(), slot.clone()));
+    slot
+}
+
+struct OpenTarget {
+    path: PathBuf,
+    is_damaged: bool,
+    _mount: Option<PrivateMount>,
+}
+
+impl OpenTarget {
+    fn mount(location: &RepositoryPath) -> Result<Self> {
+        let (mount, path, is_damaged) = match (&location.share, &location.disk_uuid) {
+            (Some(share), _) => share::mount_share(share).map(|(mount, path)| (mount, path, false))?,
+            (None, Some(uuid)) => {
+                let disk = disk::mount_disk(uuid)?;
+                (disk.mount, location.path.clone(), disk.is_damaged)
+            }
+            (None, None) => return Ok(Self { path: location.path.clone(), is_damaged: false, _mount: None }),
+        };
+        Ok(Self { path: mount.path().join(path), is_damaged, _mount: Some(mount) })
+    }
+
+    fn ensure_usable(&self, location: &RepositoryPath, own_devices: &[u64]) -> Result<()> {
+        let fail = |cause: FailureCause| Err(cause.with_detail(location.describe()).into());
+        // Unlike stat, statvfs always asks the server of a share.
+        match rustix::fs::statvfs(&self.path) {
+            Ok(_) | Err(Errno::NOENT) => {}
+            Err(error) => {
+                return Err(FailureCause::TargetUnreachable
+                    .with_detail(format!("{}: {error}", location.describe()))
+                    .into());
+            }
+        }
+        let has_repository = self.path.join("config").exists();
+        if has_repository && !location.is_for_new_backups {
+            return Ok(());
+        }
+        if find_device(&self.path).is_none_or(|device| own_devices.contains(&device)) {
+            return fail(FailureCause::OwnStorage);
+        }
+        if !location.is_for_new_backups {
+            return Ok(());
+        }
+        if self.is_damaged {
+            return fail(FailureCause::DiskDamaged);
+        }
+        let locks = self.path.join("locks");
+        let mut results = locks.ancestors().map(|path| rustix::fs::access(path, Access::WRITE_OK));
+        match results.find(|result| *result != Err(Errno::NOENT)) {
+            Some(Err(Errno::ACCESS | Errno::ROFS)) => fail(FailureCause::TargetReadOnly),
+            _ => Ok(()),
+        }
+    }
 }
 
 pub(crate) struct RepositoryDirectory {
     pub path: PathBuf,
-    /// Only this file keeps a disk mounted, so the disk can be unplugged between backups and after a crash of the agent.
-    disk: Option<File>,
+    /// Only `drop` takes the target.
+    target: Option<Arc<OpenTarget>>,
+    slot: TargetSlot,
 }
 
 impl RepositoryDirectory {
     /// The directory need not exist.
     pub(crate) async fn open(location: RepositoryPath, data_dir: &Path) -> Result<Self> {
-        let data_dir = data_dir.to_owned();
-        let open = sys::run_at_low_priority("backup-mount", move || {
-            let own_devices = list_own_devices(&data_dir);
-            let directory = match &location.disk_uuid {
-                Some(uuid) => Self::mount_disk(uuid, &location.path)?,
-                None => Self { path: location.path, disk: None },
+        let (data_dir, name, slot) = (data_dir.to_owned(), location.describe(), find_slot(&location).await);
+        let timeout = if location.disk_uuid.is_some() { DISK_TIMEOUT } else { SHARE_TIMEOUT };
+        let open = async move {
+            let mut shared = slot.clone().lock_owned().await;
+            let open = move || {
+                // Busy pods would otherwise delay the mount until its time is up.
+                let _priority = sys::NormalPriority::acquire();
+                let own_devices = list_own_devices(&data_dir);
+                let target =
+                    shared.upgrade().map_or_else(|| OpenTarget::mount(&location).map(Arc::new), Ok)?;
+                target.ensure_usable(&location, &own_devices)?;
+                *shared = Arc::downgrade(&target);
+                Ok(Self { path: target.path.clone(), target: Some(target), slot })
             };
-            let is_restore_source = !location.is_for_new_backups && directory.path.join("config").exists();
-            if !is_restore_source
-                && find_device(&directory.path).is_none_or(|device| own_devices.contains(&device))
-            {
-                let name = location.disk_uuid.unwrap_or_else(|| directory.path.display().to_string());
-                return Err(FailureCause::OwnStorage.with_detail(name).into());
-            }
-            Ok(directory)
-        });
-        let result = tokio::time::timeout(OPEN_TIMEOUT, open).await;
-        result.map_err(|_| FailureCause::TargetUnreachable)?.map_err(io_error("open the repository"))?
-    }
-
-    fn mount_disk(uuid: &str, path: &Path) -> Result<Self> {
-        // Any directory will do, because only this thread sees the mount.
-        const MOUNT_POINT: &str = "/tmp";
-        let mount_error = io_error("mount the disk");
-        enter_private_namespaces().map_err(&mount_error)?;
-        let arguments = ["--no-mtab", "-o", "noatime,nodev,nosuid,noexec", "--uuid", uuid, MOUNT_POINT];
-        let output = Command::new("mount").args(arguments).output().map_err(&mount_error)?;
-        if !output.status.success() {
-            let message = String::from_utf8_lossy(&output.stderr).replace(&format!("{MOUNT_POINT}: "), "");
-            return Err(FailureCause::TargetUnreachable
-                .with_detail(message.lines().next().unwrap_or_default())
-                .into());
-        }
-        let disk = File::open(MOUNT_POINT).map_err(&mount_error)?;
-        Ok(Self {
-            path: Path::new(&format!("/proc/self/fd/{}", disk.as_raw_fd())).join(path),
-            disk: Some(disk),
-        })
+            sys::run_at_low_priority("backup-mount", open).await
+        };
+        let result = tokio::time::timeout(timeout, open).await;
+        result
+            .map_err(|_| FailureCause::TargetSilent.with_detail(name))?
+            .map_err(io_error("open the repository"))?
     }
 }
 
@@ -89,9 +146,11 @@ fn list_own_devices(data_dir: &Path) -> Vec<u64> {
 
 impl Drop for RepositoryDirectory {
     fn drop(&mut self) {
-        if let Some(disk) = self.disk.take() {
-            // Unmounting waits for the disk. If the thread cannot be created, this thread unmounts.
-            let _ = sys::spawn_at_low_priority("backup-mount", move || drop(disk));
-        }
+        let (target, slot) = (self.target.take(), self.slot.clone());
+        // Unmounting waits for the disk. If the thread cannot be created, this thread unmounts.
+        let _ = sys::spawn_at_low_priority("backup-mount", move || {
+            let (_priority, _lock) = (sys::NormalPriority::acquire(), slot.blocking_lock());
+            drop(target);
+        });
     }
 }

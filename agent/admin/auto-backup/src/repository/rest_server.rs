@@ -14,13 +14,18 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use hyper::ext::ReasonPhrase;
 use hyper_util::rt::TokioIo;
 use local_volumes::PeerStream;
+use rustix::fs::Advice;
+use rustix::io::Errno;
 use serde_json::{Value, json};
-use sys::{FileReplacement, ignore_missing};
+use sys::ignore_missing;
 
-use super::directory::RepositoryDirectory;
+use super::directory::{RepositoryDirectory, remove_durably, write_durably};
 
+/// The reason phrase of a response, which restic repeats in its error.
+pub(super) const BAD_SECTOR_TEXT: &str = "Bad Sector On The Disk";
 const FILE_TYPES: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 /// Has the files that are being written. restic ignores this directory.
 const UPLOADS_DIRECTORY: &str = "uploads";
@@ -97,12 +102,11 @@ fn answer_request(root: &Path, request: &Parts, content: &[u8]) -> io::Result<Re
         _ => return Err(ErrorKind::NotFound.into()),
     };
     match request.method {
+        Method::GET if segments[0] == "data" => read_pack(root, &path, request),
         Method::GET | Method::HEAD => read_file(&path, request),
         Method::POST => write_file(root, &path, content).map(|()| Response::default()),
         // Pruning relies on the order of its deletions.
-        Method::DELETE => fs::remove_file(&path)
-            .and_then(|()| sys::sync_parent_directory(&path))
-            .map(|()| Response::default()),
+        Method::DELETE => remove_durably(&path).map(|()| Response::default()),
         _ => Err(ErrorKind::Unsupported.into()),
     }
 }
@@ -122,6 +126,31 @@ fn list_files(directory: &Path) -> io::Result<Vec<Value>> {
         }
     }
     Ok(files)
+}
+
+/// Tells a bad sector from a disk that is gone, so that a restore can continue with the other files.
+fn read_pack(root: &Path, path: &Path, request: &Parts) -> io::Result<Response<Bytes>> {
+    for _ in 0..2 {
+        match read_file(path, request) {
+            Err(error)
+                if matches!(
+                    Errno::from_io_error(&error),
+                    Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG)
+                ) =>
+            {
+                let config = File::open(root.join("config"))?;
+                rustix::fs::fadvise(&config, 0, None, Advice::DontNeed)?;
+                config.read_exact_at(&mut [0], 0)?;
+            }
+            result => return result,
+        }
+    }
+    let reason = ReasonPhrase::from_static(BAD_SECTOR_TEXT.as_bytes());
+    Response::builder()
+        .status(StatusCode::FORBIDDEN)
+        .extension(reason)
+        .body(Bytes::new())
+        .map_err(io::Error::other)
 }
 
 fn read_file(path: &Path, request: &Parts) -> io::Result<Response<Bytes>> {
@@ -165,6 +194,10 @@ fn write_file(root: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
     if path.ends_with("config") && path.try_exists()? {
         return Err(ErrorKind::AlreadyExists.into());
     }
+    // A check of the file system can remove any directory.
+    if path.starts_with(root.join("data")) {
+        ensure_directory(root.join("data"))?;
+    }
     ensure_directory(path.parent().unwrap_or(root).to_owned())?;
     let uploads = ensure_directory(root.join(UPLOADS_DIRECTORY))?;
     for upload in sys::list_directory(&uploads) {
@@ -175,7 +208,7 @@ fn write_file(root: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
         }
     }
     let upload = uploads.join(format!("{:016x}", rand::random::<u64>()));
-    Ok(FileReplacement::new(path, &upload).write(content)?)
+    write_durably(path, &upload, content)
 }
 
 #[cfg(test)]
@@ -198,6 +231,8 @@ mod tests {
             ["/?create=true", "/config", "/config", &pack].map(|path| send("POST", path, "").0),
             [200, 200, 403, 200]
         );
+        fs::remove_dir_all(root.join("data")).unwrap();
+        assert_eq!(send("POST", &pack, "").0, 200);
         fs::write(root.join("data/ab/.DS_Store"), "").unwrap();
         assert_eq!(send("GET", "/data/", "").1, format!(r#"[{{"name":"{name}","size":7}}]"#));
         assert_eq!(send("GET", &pack, "bytes=1-2"), (206, "on".to_owned()));

@@ -16,7 +16,8 @@ use super::directory::RepositoryDirectory;
 use super::process::{EvictionLimit, ResticSession, SessionConfig};
 use super::rest_server::serve_repository;
 use crate::error::{AutoBackupError, Result, io_error};
-use crate::rules::recovery_key::{REPOSITORY_VARIABLE, RecoveryKey, RepositoryPath};
+use crate::rules::location::RepositoryPath;
+use crate::rules::recovery_key::{REPOSITORY_VARIABLE, RecoveryKey};
 
 /// Held until restic has ended. It is static, because the thread of a session can outlast the services of a node.
 static SESSION_LOCK: Mutex<()> = Mutex::const_new(());

@@ -1,10 +1,15 @@
 //! Decides which claims a backup includes.
 
+use std::path::{Path, PathBuf};
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
+use local_volumes::is_application_path;
 use resources::rules::storage::bound_volume_name;
-use volume_rules::{BACKUP_ANNOTATION, LocalVolume, is_ephemeral_claim, read_backup_time};
+use volume_rules::{
+    BACKUP_ANNOTATION, BACKUP_TIME_ANNOTATION, LocalVolume, is_ephemeral_claim, read_backup_time,
+};
 
 use super::failure::FailureCause;
 
@@ -13,6 +18,10 @@ pub(crate) enum ClaimDecision {
     Save {
         volume: String,
         node: String,
+    },
+    SaveHandMade {
+        volume: String,
+        path: PathBuf,
     },
     LeaveOut(&'static str),
     /// The user has to be told that the claim has no backup.
@@ -40,23 +49,56 @@ pub(crate) fn plan_claims(
     claims.iter().filter_map(plan).collect()
 }
 
-fn decide(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimDecision {
-    for (name, value) in claim.annotations().iter().filter(|(name, _)| name.starts_with(BACKUP_ANNOTATION)) {
+/// Returns the path of a `local` or `hostPath` volume that Bramble has not provisioned.
+pub(crate) fn hand_made_path(volume: &PersistentVolume) -> Option<&Path> {
+    let spec = volume.spec.as_ref().filter(|_| LocalVolume::parse(volume).is_none())?;
+    spec.local
+        .as_ref()
+        .map(|local| &local.path)
+        .or(spec.host_path.as_ref().map(|host| &host.path))
+        .map(Path::new)
+}
+
+/// The annotation of a claim is not enough, because a user of one namespace must not make root read and write a path of
+/// the node.
+pub(crate) fn is_included_by_annotation(volume: &PersistentVolume) -> bool {
+    parse_annotation(volume) == Ok(Some(true))
+}
+
+fn parse_annotation(object: &impl ResourceExt) -> Result<Option<bool>, FailureCause> {
+    let mut is_on = None;
+    for (name, value) in object.annotations().iter().filter(|(name, _)| name.starts_with(BACKUP_ANNOTATION)) {
         match (name.as_str(), value.trim()) {
-            (BACKUP_ANNOTATION, "on" | "true") => {}
-            (BACKUP_ANNOTATION, "off" | "false") => {
-                return ClaimDecision::LeaveOut("the claim has opted out");
-            }
-            _ => return ClaimDecision::Report(FailureCause::InvalidAnnotation),
+            (BACKUP_ANNOTATION, "on" | "true") => is_on = Some(true),
+            (BACKUP_ANNOTATION, "off" | "false") => return Ok(Some(false)),
+            (BACKUP_TIME_ANNOTATION, _) if object.namespace().is_none() => {}
+            _ => return Err(FailureCause::InvalidAnnotation),
         }
     }
-    let is_on_node =
-        volume.spec.as_ref().is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some());
-    match LocalVolume::parse(volume) {
-        _ if is_ephemeral_claim(claim) => ClaimDecision::LeaveOut("the claim is deleted with its pod"),
-        Some(local) => ClaimDecision::Save { volume: local.name, node: local.placement.node },
-        None if is_on_node => ClaimDecision::Report(FailureCause::UnsupportedVolume),
-        None => ClaimDecision::LeaveOut("a server or a CSI driver stores the volume"),
+    Ok(is_on)
+}
+
+fn decide(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimDecision {
+    match parse_annotation(claim) {
+        Err(cause) => return ClaimDecision::Report(cause),
+        Ok(Some(false)) => return ClaimDecision::LeaveOut("the claim has opted out"),
+        Ok(_) if is_ephemeral_claim(claim) => {
+            return ClaimDecision::LeaveOut("the claim is deleted with its pod");
+        }
+        Ok(_) => {}
+    }
+    if let Some(local) = LocalVolume::parse(volume) {
+        return ClaimDecision::Save { volume: local.name, node: local.placement.node };
+    }
+    let Some(path) = hand_made_path(volume) else {
+        return ClaimDecision::LeaveOut("a server or a CSI driver stores the volume");
+    };
+    match parse_annotation(volume) {
+        Err(cause) => ClaimDecision::Report(cause),
+        Ok(Some(false)) => ClaimDecision::LeaveOut("the volume has opted out"),
+        Ok(_) if !is_application_path(path) => ClaimDecision::Report(FailureCause::SystemPath),
+        Ok(Some(true)) => ClaimDecision::SaveHandMade { volume: volume.name_any(), path: path.to_owned() },
+        Ok(None) => ClaimDecision::Report(FailureCause::UnsupportedVolume),
     }
 }
 
@@ -83,6 +125,14 @@ mod tests {
             ClaimDecision::Save { volume: "pvc-1".into(), node: "a".into() }
         );
         assert_eq!(decide(json!({}), &by_hand), ClaimDecision::Report(FailureCause::UnsupportedVolume));
+        let on = json!({"bramble.io/backup": "on"});
+        let annotated = |path| json!({"metadata": {"name": "v", "annotations": on}, "spec": {"hostPath": {"path": path}}});
+        assert_eq!(decide(on.clone(), &by_hand), ClaimDecision::Report(FailureCause::UnsupportedVolume));
+        assert_eq!(decide(json!({}), &annotated("/etc/")), ClaimDecision::Report(FailureCause::SystemPath));
+        assert_eq!(
+            decide(json!({}), &annotated("/srv")),
+            ClaimDecision::SaveHandMade { volume: "v".into(), path: "/srv".into() }
+        );
         for volume in [&local, &by_hand] {
             assert!(matches!(
                 decide(json!({"bramble.io/backup": "off"}), volume),

@@ -12,10 +12,21 @@ pub(crate) enum FailureCause {
     RepositoryMissing,
     TargetNodeSilent,
     OwnStorage,
+    TargetSilent,
+    TargetReadOnly,
+    DiskUnusable,
+    DiskDamaged,
+    ShareUnusable,
+    MountHelperMissing,
     TargetFull,
     WrongPassword,
     Locked,
     Damaged,
+    Unrepaired,
+    DataLost,
+    Unreadable,
+    DeletionRefused,
+    UntrustedCertificate,
     ResticMissing,
     NoMemory,
     NodeSilent,
@@ -23,8 +34,12 @@ pub(crate) enum FailureCause {
     NodeWithoutVote,
     TooManyChanges,
     UnsupportedVolume,
+    SystemPath,
+    EmptyHostVolume,
+    AmbiguousHostVolume,
     InvalidAnnotation,
     InvalidSettings,
+    Superseded,
     #[serde(other)]
     Other,
 }
@@ -36,7 +51,10 @@ impl FailureCause {
 
     /// Whether another attempt is useless until the user changes a claim.
     pub(crate) fn is_permanent(self) -> bool {
-        matches!(self, Self::NodeWithoutVote | Self::UnsupportedVolume | Self::InvalidAnnotation)
+        matches!(
+            self,
+            Self::NodeWithoutVote | Self::UnsupportedVolume | Self::SystemPath | Self::InvalidAnnotation
+        )
     }
 
     /// Returns a clause that says what is wrong, and sentences that say what to do.
@@ -58,13 +76,37 @@ impl FailureCause {
                 "the node that has the target does not respond",
                 "Start that node. If it is lost, connect the disk to another node, and type `kube-config auto-backup enable TARGET` there.",
             ),
+            Self::TargetSilent => (
+                "the target does not answer",
+                "Start the server, or check the disk's cable and power supply.",
+            ),
+            Self::TargetReadOnly => (
+                "the node may not write to the target",
+                "Allow writing in the settings of the share. For NFS, map root to a user who may write there. Check a disk on your computer.",
+            ),
+            Self::DiskUnusable => (
+                "the disk is connected, but cannot be mounted",
+                "Check the disk on your computer, and eject it there before you unplug it. A card can use ext4, exFAT, FAT, NTFS, XFS and Btrfs.",
+            ),
+            Self::DiskDamaged => (
+                "the disk's file system needs a check or a repair that the node cannot do",
+                "Repair the disk on your computer, with `chkdsk /f` on Windows or First Aid on a Mac, and eject it there.",
+            ),
+            Self::ShareUnusable => (
+                "the share cannot be mounted",
+                "Start the server, and check the address. NFS needs an export for the node's address, and SMB needs the right user and password.",
+            ),
+            Self::MountHelperMissing => (
+                "the node lacks the program that mounts the target",
+                "Install the package nfs-common for NFS, or the package cifs-utils for SMB.",
+            ),
             Self::OwnStorage => (
                 "the target is on the node's own storage, and would be lost with it",
                 "Mount the share, or choose another disk.",
             ),
             Self::TargetFull => (
                 "the target is full",
-                "Free some space there, or keep fewer backups: `kube-config auto-backup enable --keep-monthly 1`, and then `kube-config auto-backup check`.",
+                "`kube-config auto-backup check` deletes unfinished uploads and old backups. If the target stays full, keep fewer backups with `kube-config auto-backup enable --keep-monthly 1` and repeat the check, or give the target more space. Do not delete files within the repository.",
             ),
             Self::WrongPassword => {
                 ("the password does not open the repository", "Use the recovery key of this repository.")
@@ -75,7 +117,27 @@ impl FailureCause {
             ),
             Self::Damaged => (
                 "the repository is damaged",
-                "Start a new repository with `kube-config auto-backup enable TARGET`, and keep the old one until the first backup is complete.",
+                "`kube-config auto-backup check` repairs the repository and makes a new backup. For a restore, `--at` selects an earlier backup.",
+            ),
+            Self::Unrepaired => (
+                "the repository is damaged, and the cluster cannot complete the repair",
+                "If the damage remains, choose another disk or directory with `kube-config auto-backup enable TARGET`. Keep the old repository and its recovery key.",
+            ),
+            Self::DataLost => (
+                "earlier backups have lost data",
+                "If files of the repository were moved or deleted, first put them back. Then type `kube-config auto-backup check`, which permanently removes from those backups what is still missing.",
+            ),
+            Self::Unreadable => (
+                "a part of the repository could not be read, so its condition is unknown",
+                "Check the connection and the provider's daily limits, and try again. If a disk keeps failing, choose another target and keep the old disk.",
+            ),
+            Self::DeletionRefused => (
+                "the repository needs a repair or more space, but the server allows no deletion",
+                "Allow deletions on the server for one run of `kube-config auto-backup check`.",
+            ),
+            Self::UntrustedCertificate => (
+                "the server's certificate is from an unknown CA",
+                "Type `RESTIC_CACERT=FILE kube-config auto-backup enable TARGET` with the certificate of that CA.",
             ),
             Self::ResticMissing => {
                 ("the node lacks restic 0.17 or newer", "Upgrade its card, or install restic from Debian 13.")
@@ -98,8 +160,19 @@ impl FailureCause {
             ),
             Self::UnsupportedVolume => (
                 "its PersistentVolume was created by hand",
+                "To include the volume, an administrator types `kubectl annotate pv VOLUME bramble.io/backup=on`.",
+            ),
+            Self::SystemPath => (
+                "the path of its PersistentVolume belongs to the node's system",
                 "Put the data into a claim of the class local-path, or back it up yourself.",
             ),
+            Self::EmptyHostVolume => (
+                "its directory had files, and is now empty or missing",
+                "Mount its disk, or type `kube-config volume restore CLAIM` on its node.",
+            ),
+            Self::AmbiguousHostVolume => {
+                ("several nodes may have files in its directory", "Run its pods on one node.")
+            }
             Self::InvalidAnnotation => (
                 "it has an invalid annotation that begins with bramble.io/backup",
                 "The annotation bramble.io/backup takes `on` or `off`.",
@@ -107,6 +180,10 @@ impl FailureCause {
             Self::InvalidSettings => (
                 "the Secret kube-system/bramble-backups is invalid",
                 "Type `kube-config auto-backup enable --key FILE` with your recovery key.",
+            ),
+            Self::Superseded => (
+                "a restored cluster has replaced this cluster",
+                "To join the restored cluster, type `kube-config disable-node --force` and `kube-config enable-worker ADDRESS` on each old node. If the restore was a rehearsal, turn off the rehearsal instead.",
             ),
             Self::Other => ("an error has occurred", "`kube-config auto-backup` shows the error."),
         }

@@ -8,7 +8,8 @@ use machine_monitor::{ObjectFault, UpdateImpact};
 use serde::{Deserialize, Serialize};
 use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
 
-use super::failure::BackupFailure;
+use super::failure::{BackupFailure, FailureCause};
+use super::maintenance::{IndexCondition, MaintenanceRecord};
 
 /// The lock of a node that has lost its power has expired by then.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(31 * 60);
@@ -37,7 +38,7 @@ impl BackupPeriod {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct BackupRecord {
     /// When the last attempt began, or when it ended if it has failed.
-    attempted_at: Option<Timestamp>,
+    pub(super) attempted_at: Option<Timestamp>,
     /// The attempts since the last complete backup or the last due time.
     open_attempts: u32,
     /// When an attempt last ran to its end, or when backups were turned on.
@@ -50,8 +51,8 @@ pub(crate) struct BackupRecord {
     /// By `NAMESPACE/NAME`.
     pub claim_failures: BTreeMap<String, BackupFailure>,
     pub checked_at: Option<Timestamp>,
-    /// Selects the part of the data that the next check reads.
-    pub passed_checks: u32,
+    #[serde(flatten)]
+    pub checks: MaintenanceRecord,
     pub check_failure: Option<BackupFailure>,
 }
 
@@ -78,6 +79,30 @@ impl BackupRecord {
         let is_old =
             self.checked_at.is_none_or(|time| period.now.duration_since(time).abs() > CHECK_INTERVAL);
         is_old || (self.check_failure.is_some() && !period.contains(self.checked_at))
+    }
+
+    /// Whether the check follows the backup that has just ended. A full or damaged target gets one check a day.
+    pub(crate) fn needs_maintenance(&self, period: BackupPeriod) -> bool {
+        let mut failures = self.failure.iter().chain(self.claim_failures.values());
+        match self.checks.index != IndexCondition::Trusted
+            || failures
+                .any(|failure| matches!(failure.cause, FailureCause::TargetFull | FailureCause::Damaged))
+        {
+            true => !period.contains(self.checked_at),
+            false => self.failure.is_none() && self.is_check_due(period),
+        }
+    }
+
+    pub(crate) fn is_target_full(&self) -> bool {
+        self.failure
+            .iter()
+            .chain(&self.check_failure)
+            .any(|failure| failure.cause == FailureCause::TargetFull)
+    }
+
+    pub(crate) fn note_damage(&mut self) {
+        self.checks.index = IndexCondition::Suspect;
+        self.check_failure = Some(FailureCause::Damaged.with_detail("a restore has met damaged data"));
     }
 
     /// The record is stored before the attempt, so a backup that makes the leader lose its power is not repeated at once.
@@ -122,13 +147,14 @@ impl BackupRecord {
                 failure.complete_fault(
                     cluster_fault(
                         "BackupCheckFailed",
-                        "The backups could not be checked, or old backups could not be deleted",
+                        "The backups have not passed their check, or old backups could not be deleted",
                         "`kube-config auto-backup check` repeats the check.",
                     )
                     .blocking_updates(),
                 ),
             );
         }
+        faults.extend(self.checks.describe_repair());
         let common_cause = self.failure.as_ref().map(|failure| failure.cause);
         for (claim, failure) in
             self.claim_failures.iter().filter(|(_, failure)| Some(failure.cause) != common_cause)
@@ -149,7 +175,6 @@ impl BackupRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::failure::FailureCause;
 
     const DAY: i64 = 24 * 60;
 

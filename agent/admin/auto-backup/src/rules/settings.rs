@@ -38,6 +38,9 @@ pub(crate) struct BackupSchedule {
     pub time: Time,
     pub time_zone: String,
     pub retention: BackupRetention,
+    /// `None` in the settings of an earlier version, whose target may have no room for images.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -60,17 +63,18 @@ pub(crate) fn describe_as_spec(settings: Option<&BackupSettings>) -> SettingsSpe
         keep_daily: Some(schedule.retention.daily),
         keep_weekly: Some(schedule.retention.weekly),
         keep_monthly: Some(schedule.retention.monthly),
+        images: schedule.images,
     });
     SettingsSpec { backups: Some(backups.unwrap_or_default()), ..SettingsSpec::default() }
 }
 
 impl BackupSchedule {
     pub(crate) fn from_spec(spec: &BackupsSpec, default_zone: &str) -> Result<Self> {
-        let BackupsSpec { time, time_zone, keep_daily, keep_weekly, keep_monthly, .. } = spec.clone();
+        let BackupsSpec { time, time_zone, keep_daily, keep_weekly, keep_monthly, images, .. } = spec.clone();
         let time_zone = time_zone.unwrap_or_else(|| default_zone.to_owned());
         Self::change(
             None,
-            &AutoBackupChanges { key: None, time, time_zone, keep_daily, keep_weekly, keep_monthly },
+            &AutoBackupChanges { key: None, time, time_zone, keep_daily, keep_weekly, keep_monthly, images },
         )
     }
 
@@ -91,7 +95,8 @@ impl BackupSchedule {
             weekly: changes.keep_weekly.unwrap_or(retention.weekly),
             monthly: changes.keep_monthly.unwrap_or(retention.monthly),
         };
-        Ok(Self { time, time_zone: time_zone.clone(), retention })
+        let images = changes.images.or(present.and_then(|present| present.images));
+        Ok(Self { time, time_zone: time_zone.clone(), retention, images })
     }
 
     /// Returns the last time at which a backup was due. A time that daylight saving skips is an hour later.

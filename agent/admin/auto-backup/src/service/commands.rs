@@ -1,8 +1,8 @@
 //! The leader's part of `kube-config auto-backup`, and the storage of the settings.
 
 use agent_socket::{
-    AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, BackupSnapshot,
-    ClaimBackupStatus, ProgressReporter,
+    AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, ClaimBackupStatus,
+    ProgressReporter,
 };
 use api_client::ResourceApi;
 use cluster_settings::{SettingsSecret, parse_settings_secret};
@@ -13,7 +13,7 @@ use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
 use super::BackupService;
-use super::connections::{LeaderRequest, NodeRequest};
+use super::connections::LeaderRequest;
 use crate::error::{AutoBackupError, Result};
 use crate::repository::process::ResticSession;
 use crate::rules::claims::{ClaimDecision, PlannedClaim};
@@ -52,6 +52,8 @@ impl BackupService {
         };
         Ok(match request {
             Command(command) => json!(self.execute_command(sender, command, progress).await?),
+            LeaderRequest::NoteDamage => json!(self.note_damage().await),
+            LeaderRequest::TargetForRestore => json!(self.read_settings()?.target),
             ListForRestore => json!(self.execute_command(sender, List, progress).await?),
             ContinueAfterRestore { key, state_saved_at } => {
                 let target = BackupTarget { key, node: sender.to_owned() };
@@ -62,8 +64,8 @@ impl BackupService {
                 record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
                 json!(self.write_record(&record).await?)
             }
-            Download { snapshot, volume, node } => {
-                json!(self.download_on_node(snapshot, &volume, &node).await?)
+            Download(request) | LeaderRequest::ScopedDownload(request) => {
+                json!(self.download_on_node(request, progress).await?)
             }
         })
     }
@@ -88,12 +90,13 @@ impl BackupService {
                 Empty
             }
             AutoBackupRequest::Check => {
-                self.run_interruptibly(progress, Box::pin(self.check_and_prune())).await?;
+                self.run_interruptibly(progress, Box::pin(self.check_by_command(progress))).await?;
                 Empty
             }
             AutoBackupRequest::List => {
-                let list =
+                let mut list =
                     self.run_restic(&self.read_settings()?.target, ResticSession::list_snapshots).await?;
+                self.mark_relations(&mut list.snapshots);
                 Snapshots(list.into_snapshots(progress))
             }
         })
@@ -125,17 +128,28 @@ impl BackupService {
             .ok()
             .and_then(|present| present.source.clone())
             .filter(|_| changes.key.is_none());
-        let schedule =
+        let mut schedule =
             BackupSchedule::change(present.as_ref().ok().map(|present| &present.schedule), changes)?;
         let target = match &changes.key {
             Some(text) => {
                 let target = BackupTarget { key: RecoveryKey::parse_target(text)?, node: sender.to_owned() };
-                self.open_target(target, present.ok().map(|present| present.target.key)).await?
+                if !self.is_enabled() && target.key.get(PASSWORD_VARIABLE).is_none() {
+                    schedule.images.get_or_insert(true);
+                }
+                // A mistake in a recovery key must not begin a second repository.
+                let may_create = target.key.get(PASSWORD_VARIABLE).is_none();
+                self.open_target(target, present.ok().map(|present| present.target.key), may_create).await?
             }
             None => present?.target,
         };
         let settings = BackupSettings { target, schedule, source };
         self.write_settings(&settings).await?;
+        let sets_retention = changes.keep_daily.or(changes.keep_weekly).or(changes.keep_monthly).is_some();
+        if sets_retention && self.read_record().is_target_full() {
+            let mut history = self.read_history();
+            history.allow_expiry_of_inherited();
+            self.write_history(&history).await?;
+        }
         Ok(settings.target.key)
     }
 
@@ -144,6 +158,7 @@ impl BackupService {
         &self,
         mut target: BackupTarget,
         present_key: Option<RecoveryKey>,
+        may_create: bool,
     ) -> Result<BackupTarget> {
         if target.key.get(PASSWORD_VARIABLE).is_none() {
             let new_password = hex::encode(rand::random::<[u8; 16]>());
@@ -153,7 +168,7 @@ impl BackupService {
         let cluster_id = self.cluster.cluster_id().to_owned();
         self.ensure_target_is_separate(&target).await?;
         let open = self.run_restic(&target, move |restic| {
-            Ok((restic.ensure_repository(&cluster_id)?, restic.read_host_key()))
+            Ok((restic.ensure_repository(&cluster_id, may_create)?, restic.read_host_key()))
         });
         let (is_new, host_key) = open.await?;
         if let Some(host_key) = host_key {
@@ -189,17 +204,9 @@ impl BackupService {
         let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
         for volume in api.list(&ListParams::default()).await? {
             self.change_backup_time(&volume.name_any(), |_| None).await?;
+            self.set_test_restore_time(&volume.name_any(), None).await?;
         }
         self.write_record(&BackupRecord::new(Timestamp::now())).await
-    }
-
-    async fn download_on_node(&self, snapshot: BackupSnapshot, volume: &str, node: &str) -> Result<String> {
-        let (target, time) = (self.read_settings()?.target, Timestamp::from_second(snapshot.time).ok());
-        let request = NodeRequest::DownloadVolume { target, volume: volume.to_owned(), snapshot };
-        let name = self.ask_node(node, request, &ProgressReporter::silent()).await?;
-        // A restored state is older than the backups of its volumes.
-        self.change_backup_time(volume, |present| present.max(time)).await?;
-        Ok(name)
     }
 
     async fn describe_status(&self) -> Result<AutoBackupStatus> {
@@ -212,15 +219,19 @@ impl BackupService {
                 _ => None,
             },
         };
-        let faults = record.list_faults(Timestamp::now()).into_iter();
+        let faults = self.list_faults().into_iter();
         Ok(AutoBackupStatus {
             target: target.describe(),
             time: schedule.time.strftime("%H:%M").to_string(),
             time_zone: schedule.time_zone,
             retention: schedule.retention,
+            images: schedule.images,
+            unsaved: self.read_inventory().describe_unsaved(schedule.images),
             claims: self.plan_claims().await?.into_iter().map(describe_claim).collect(),
             is_running: self.repository_lock.try_lock().is_err(),
             state_saved_at: record.state_saved_at.map(Timestamp::as_second),
+            restore_proved_at: record.checks.restore_proved_at.map(Timestamp::as_second),
+            is_append_only: record.checks.is_append_only,
             checked_at: record.checked_at.map(Timestamp::as_second),
             problems: faults
                 .map(|fault| {

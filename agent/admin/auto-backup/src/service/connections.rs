@@ -2,9 +2,10 @@
 //! the connection closes, so no restic continues for a leader that is gone.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use agent_socket::{AutoBackupRequest, BackupSnapshot, ProgressReporter};
+use agent_socket::{AutoBackupRequest, ProgressReporter};
 use futures::future::BoxFuture;
 use local_volumes::PeerStream;
 use serde::de::DeserializeOwned;
@@ -19,8 +20,10 @@ use crate::repository::directory::RepositoryDirectory;
 use crate::repository::process::ResticSession;
 use crate::repository::rest_server::serve_repository;
 use crate::repository::session::{RepositoryNode, wait_until_restic_has_ended};
+use crate::rules::download::{DownloadRequest, NodeDownload};
 use crate::rules::failure::{BackupFailure, FailureCause};
-use crate::rules::recovery_key::{RecoveryKey, RepositoryPath};
+use crate::rules::location::RepositoryPath;
+use crate::rules::recovery_key::RecoveryKey;
 use crate::rules::settings::BackupTarget;
 use crate::rules::snapshots::SnapshotOrigin;
 
@@ -34,7 +37,10 @@ pub(super) enum LeaderRequest {
     Command(AutoBackupRequest),
     ContinueAfterRestore { key: RecoveryKey, state_saved_at: i64 },
     ListForRestore,
-    Download { snapshot: BackupSnapshot, volume: String, node: String },
+    TargetForRestore,
+    NoteDamage,
+    Download(DownloadRequest),
+    ScopedDownload(DownloadRequest),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -45,13 +51,28 @@ pub(super) enum NodeRequest {
         target: BackupTarget,
         volume: String,
     },
-    DownloadVolume {
-        target: BackupTarget,
-        volume: String,
-        snapshot: BackupSnapshot,
-    },
+    DownloadVolume(NodeDownload),
+    ScopedDownload(NodeDownload),
+    NodeData(NodeDataRequest),
     /// The reply proves that the node's locks are stale.
     WaitForRestic,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum NodeDataRequest {
+    Survey(Vec<PathBuf>),
+    SaveNode {
+        origin: SnapshotOrigin,
+        target: BackupTarget,
+        with_images: bool,
+    },
+    SaveHostVolume {
+        origin: SnapshotOrigin,
+        target: BackupTarget,
+        volume: String,
+        claim: String,
+        path: PathBuf,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -169,13 +190,10 @@ impl BackupService {
                     self.run_restic(&target, move |restic| restic.save_volume(&origin, &volume)).await?;
                     Value::Null
                 }
-                NodeRequest::DownloadVolume { target, volume, snapshot } => {
-                    let volume = self.volumes.open_for_backup(&volume).await?;
-                    json!(
-                        self.run_restic(&target, move |restic| restic.download_volume(&snapshot, &volume))
-                            .await?
-                    )
+                NodeRequest::DownloadVolume(download) | NodeRequest::ScopedDownload(download) => {
+                    json!(self.download_here(download, progress).await?)
                 }
+                NodeRequest::NodeData(request) => self.execute_for_node_data(request).await?,
                 NodeRequest::WaitForRestic => {
                     wait_until_restic_has_ended().await;
                     Value::Null
@@ -225,6 +243,17 @@ impl BackupService {
         Ok(serde_json::from_value(result)?)
     }
 
+    /// One attempt has only a few seconds, which a busy Pi can miss.
+    async fn connect_with_retries(&self, node: &str) -> io::Result<Box<dyn PeerStream>> {
+        const RETRIES: usize = 2;
+        for _ in 0..RETRIES {
+            if let Ok(stream) = self.cluster.connect(node).await {
+                return Ok(stream);
+            }
+        }
+        self.cluster.connect(node).await
+    }
+
     async fn exchange(
         &self,
         node: &str,
@@ -232,7 +261,7 @@ impl BackupService {
         progress: &ProgressReporter,
     ) -> Result<(Value, NodeConnection)> {
         let connection_error = |source| AutoBackupError::Connection { node: node.to_owned(), source };
-        let mut connection = BufReader::new(self.cluster.connect(node).await.map_err(connection_error)?);
+        let mut connection = BufReader::new(self.connect_with_retries(node).await.map_err(connection_error)?);
         if !self.is_trusted(node) {
             return Err(FailureCause::NodeWithoutVote.into());
         }

@@ -18,11 +18,12 @@ use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_
 use super::BackupService;
 use super::connections::NodeRequest;
 use crate::error::{AutoBackupError, Result, io_error};
-use crate::repository::process::ResticSession;
+use crate::restore::namespace::list_unfinished_restores;
 use crate::rules::claims::{ClaimDecision, PlannedClaim, plan_claims};
 use crate::rules::failure::FailureCause;
+use crate::rules::maintenance::AcceptedLoss;
 use crate::rules::record::{BackupPeriod, BackupRecord};
-use crate::rules::settings::{BackupSettings, BackupTarget};
+use crate::rules::settings::BackupTarget;
 use crate::rules::snapshots::SnapshotOrigin;
 
 pub(super) const RECORD_STORE_KEY: &str = "/bramble/backups";
@@ -35,7 +36,14 @@ impl BackupService {
     /// The leader runs this future while backups are enabled.
     pub async fn follow_schedule(self: &Arc<Self>, faults: &ObjectFaultRegistry) {
         let (service, started_at) = (self.clone(), Instant::now());
-        let _finder = faults.add_finder(move || service.list_faults());
+        let _finder = faults.add_finder(move || {
+            [
+                service.list_faults(),
+                service.list_gaps(),
+                list_unfinished_restores(service.cluster.create_store_lister()),
+            ]
+            .concat()
+        });
         loop {
             tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
             let Some(period) = self.find_due_period() else { continue };
@@ -52,10 +60,10 @@ impl BackupService {
         }
     }
 
-    fn list_faults(&self) -> Vec<ObjectFault> {
+    pub(super) fn list_faults(&self) -> Vec<ObjectFault> {
         let mut record = self.read_record();
         record.failure = self.read_settings().err().map(|error| error.to_failure()).or(record.failure);
-        record.list_faults(Timestamp::now())
+        record.list_faults(Timestamp::now()).into_iter().chain(self.read_history().find_fault()).collect()
     }
 
     fn current_period(&self) -> Result<BackupPeriod> {
@@ -71,12 +79,12 @@ impl BackupService {
         // A user's backup can have ended while this one has waited.
         let Some(period) = self.find_due_period() else { return Ok(()) };
         let result = self.back_up(Some(period), &ProgressReporter::silent()).await;
-        let record = self.read_record();
-        let needs_check = match &record.failure {
-            Some(failure) => failure.cause == FailureCause::TargetFull && !period.contains(record.checked_at),
-            None => record.is_check_due(period),
-        };
-        if needs_check { result.and(self.check_and_prune().await) } else { result }
+        match self.read_record().needs_maintenance(period) {
+            true => {
+                result.and(self.maintain_repository(AcceptedLoss::Nothing, &ProgressReporter::silent()).await)
+            }
+            false => result,
+        }
     }
 
     pub(super) async fn lock_repository(&self, progress: &ProgressReporter) -> MutexGuard<'_, ()> {
@@ -112,6 +120,7 @@ impl BackupService {
         record.begin_attempt(self.current_period()?);
         self.write_record(&record).await?;
         let result = self.save_everything(&target, &mut record, finished_period, progress).await;
+        let result = result.and_then(|()| record.checks.ensure_undamaged());
         record.finish_attempt(result.as_ref().err().map(AutoBackupError::to_failure), Timestamp::now());
         self.write_record(&record).await?;
         result?;
@@ -133,10 +142,11 @@ impl BackupService {
         progress: &ProgressReporter,
     ) -> Result<()> {
         progress.report("Saving the cluster's state");
-        self.remove_stale_locks(target).await?;
+        self.ensure_not_superseded().await?;
+        self.wait_for_locks(target, progress).await?;
+        let origin = self.begin_backup(target).await?;
+        let surveyed = self.survey_nodes(target, &origin, progress).await?;
         let state = self.cluster.export_state().await.map_err(io_error("export the cluster's state"))?;
-        let origin =
-            SnapshotOrigin { cluster_id: self.cluster.cluster_id().to_owned(), time: Timestamp::now() };
         let (state_origin, mut claims) = (origin.clone(), self.plan_claims().await?);
         self.ensure_target_is_separate(target).await?;
         self.run_restic(target, move |restic| restic.save_state(&state_origin, state)).await?;
@@ -154,6 +164,9 @@ impl BackupService {
                 }
                 ClaimDecision::Report(cause) => Err(cause.into()),
                 _ if !has_failed && finished_period.is_some_and(|period| period.contains(saved_at)) => Ok(()),
+                ClaimDecision::SaveHandMade { volume, path } => {
+                    surveyed.save_host_volume(&name, &volume, path).await
+                }
                 ClaimDecision::Save { volume, node } => {
                     progress.report(format!("Saving {name} on {node}"));
                     self.save_volume(target, &origin, &volume, &node).await
@@ -169,7 +182,7 @@ impl BackupService {
             // A restic that was killed has left a lock, which would fail the other claims.
             self.remove_stale_locks(target).await?;
         }
-        Ok(())
+        surveyed.save_nodes().await
     }
 
     async fn save_volume(
@@ -186,42 +199,6 @@ impl BackupService {
         };
         self.ask_node::<()>(node, request, &ProgressReporter::silent()).await?;
         self.change_backup_time(volume, |_| Some(origin.time)).await
-    }
-
-    pub(super) async fn check_and_prune(&self) -> Result<()> {
-        let (BackupSettings { target, schedule, .. }, mut record) =
-            (self.read_settings()?, self.read_record());
-        let passed_checks = record.passed_checks;
-        let check = async {
-            self.remove_stale_locks(&target).await?;
-            self.run_restic(&target, move |restic| restic.check_and_prune(passed_checks, schedule.retention))
-                .await
-        };
-        let result = check.await;
-        record.checked_at = Some(Timestamp::now());
-        record.check_failure = result.as_ref().err().map(AutoBackupError::to_failure);
-        record.passed_checks += u32::from(result.is_ok());
-        self.write_record(&record).await?;
-        result
-    }
-
-    /// A lock is stale if its node says that restic has ended. The locks of other machines have to expire.
-    async fn remove_stale_locks(&self, target: &BackupTarget) -> Result<()> {
-        let owners = self.run_restic(target, ResticSession::list_lock_owners).await?;
-        if owners.is_empty() {
-            return Ok(());
-        }
-        let (nodes, mut are_all_stale) = (self.cluster.trusted_nodes(), true);
-        for owner in owners {
-            are_all_stale &= match nodes.iter().find(|node| owner.starts_with(&self.lock_owner(node))) {
-                Some(node) => self
-                    .ask_node::<()>(node, NodeRequest::WaitForRestic, &ProgressReporter::silent())
-                    .await
-                    .is_ok(),
-                None => false,
-            };
-        }
-        self.run_restic(target, move |restic| restic.remove_locks(are_all_stale)).await
     }
 
     pub(super) async fn create_client(&self) -> Result<ApiClient> {
@@ -258,6 +235,8 @@ impl BackupService {
     }
 
     pub(super) async fn write_record(&self, record: &BackupRecord) -> Result<()> {
+        // Only the present record shows that a state of an earlier version was restored.
+        self.write_history(&self.read_history()).await?;
         let mut record = record.clone();
         record.incarnation = self.cluster.incarnation();
         let write = self.cluster.write_store(RECORD_STORE_KEY, serde_json::to_vec(&record)?.into());

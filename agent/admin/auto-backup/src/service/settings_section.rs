@@ -83,7 +83,9 @@ impl SettingsSection for BackupService {
             Some(_) => backups.node.as_deref().ok_or(TargetError::NoNode)?,
             None => present_target.map_or(self.cluster.own_name(), |target| &target.node),
         };
-        let schedule = BackupSchedule::from_spec(backups, spec.default_time_zone())?;
+        let mut schedule = BackupSchedule::from_spec(backups, spec.default_time_zone())?;
+        let earlier = present.clone().or_else(|| previous.parse());
+        schedule.images = schedule.images.or(earlier.map_or(Some(true), |earlier| earlier.schedule.images));
         let mut wanted =
             BackupSettings { target: BackupTarget { key, node: node.to_owned() }, schedule, source };
         if present.as_ref() == Some(&wanted) {
@@ -96,8 +98,9 @@ impl SettingsSection for BackupService {
             .transpose()
             .map_err(|_| TargetError::Busy)?;
         if is_new_target {
-            wanted.target =
-                self.open_target(wanted.target, present_target.map(|target| target.key.clone())).await?;
+            wanted.target = self
+                .open_target(wanted.target, present_target.map(|target| target.key.clone()), true)
+                .await?;
             self.has_new_target.store(true, Ordering::Relaxed);
         }
         secret.write(&wanted).await?;

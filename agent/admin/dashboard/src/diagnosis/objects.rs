@@ -19,6 +19,8 @@ pub(crate) fn diagnose_deployment(deployment: &Deployment) -> Option<Diagnosis> 
 pub(crate) fn diagnose_failed_creation(kind: &str, message: &str) -> Diagnosis {
     let next_step = if message.contains("service account") || message.contains("serviceaccount") {
         "Create the ServiceAccount, or correct `serviceAccountName`."
+    } else if message.contains("bramble-unfinished-restore") {
+        "Its pods start within a minute after `kube-config auto-backup restore --namespace` has finished."
     } else if message.contains(EXCEEDED_QUOTA_PREFIX) || message.contains(FAILED_QUOTA_PREFIX) {
         "Set or lower `resources` of the pods, or raise the quota: `kubectl describe quota`."
     } else {

@@ -103,7 +103,7 @@ const IMAGE_RULES: &[MessageRule] = &[
     MessageRule {
         texts: &["no requests for", "429", "too many requests", "rate limit"],
         explanation: "The registry allows no more downloads for some time.",
-        next_step: "Wait, or sign in to the registry: `registries.HOST.username` in config.toml.",
+        next_step: "Wait, or sign in to the registry: set `registries.HOST.secretName` with `kubectl edit clustersettings`.",
     },
     MessageRule {
         texts: &["no space left", "enospc"],
@@ -113,7 +113,7 @@ const IMAGE_RULES: &[MessageRule] = &[
     MessageRule {
         texts: &["certificate"],
         explanation: "The node does not trust the registry's certificate.",
-        next_step: "Set `registries.HOST.ca_file` in config.toml, and check the node's clock.",
+        next_step: "Set `registries.HOST.ca` with `kubectl edit clustersettings`, and check the node's clock.",
     },
     MessageRule {
         texts: &["dns", "lookup", "timed out", "refused", "unreachable", "error sending request", "connect"],
@@ -299,6 +299,10 @@ pub(crate) fn diagnose_event(reason: &str, message: &str) -> Option<Diagnosis> {
         "FailedMount" if message.contains(MISSING_DIRECTORY_PREFIX) => (
             "The node lacks the data of a local volume of the pod.",
             "`kube-config volume ls` names the command that brings the data back.",
+        ),
+        "FailedMount" if message.contains("bramble.io/awaited-data-") => (
+            "A directory of the pod had data before the cluster was restored, and is empty on its node.",
+            "Put the files back. `kubectl describe pod` shows the directory, and how to start without its data.",
         ),
         "FailedMount" | "FailedAttachVolume" => (
             "A volume of the pod cannot be mounted.",

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
-use volume_rules::{LocalVolume, read_backup_time};
+use volume_rules::{LocalVolume, TEST_RESTORE_TIME_ANNOTATION, read_backup_time};
 
 use super::{KindAvailability, TableRow};
 use crate::pages::text::sanitize_optional_name;
@@ -17,6 +17,7 @@ pub(crate) struct VolumeRow {
     /// Empty unless the volume is copied.
     pub(crate) copy_node_name: String,
     backup_time: Option<Timestamp>,
+    pub(crate) test_restore_time: Option<Timestamp>,
 }
 
 impl VolumeRow {
@@ -45,6 +46,11 @@ impl TableRow for VolumeRow {
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
             backup_time: read_backup_time(volume),
+            test_restore_time: volume
+                .metadata
+                .annotations
+                .as_ref()
+                .and_then(|annotations| annotations.get(TEST_RESTORE_TIME_ANNOTATION)?.parse().ok()),
         }
     }
 }

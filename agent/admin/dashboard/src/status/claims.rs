@@ -47,6 +47,8 @@ pub(crate) struct CopiedData {
     pub(crate) volumes: usize,
     pub(crate) copied_volumes: usize,
     pub(crate) backed_up_volumes: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    test_restore_age_seconds: Option<i64>,
     unknown_volumes: usize,
     #[serde(skip)]
     has_missing_copy: bool,
@@ -65,7 +67,10 @@ impl CopiedData {
         let in_state = |state: CopyState| claims.iter().filter(move |claim| claim.copy_state == state);
         let used: Option<u64> = claims.iter().try_fold(0, add_used_bytes);
         let sizes = in_state(CopyState::Copied).try_fold(0, add_used_bytes).zip(used);
+        let test_restore_time = cache.volumes.rows().filter_map(|volume| volume.test_restore_time).max();
         Self {
+            test_restore_age_seconds: test_restore_time
+                .map(|time| Timestamp::now().duration_since(time).as_secs().max(0)),
             volumes: claims.len(),
             copied_volumes: in_state(CopyState::Copied).count(),
             backed_up_volumes: claims.iter().filter(|claim| claim.has_recent_backup()).count(),
@@ -83,6 +88,13 @@ impl CopiedData {
             0 => StatusStyle::Inactive,
             volumes if volumes == self.copied_volumes.max(self.backed_up_volumes) => StatusStyle::Healthy,
             _ => StatusStyle::InProgress,
+        }
+    }
+
+    pub(crate) fn test_restore_text(&self) -> Option<String> {
+        match self.test_restore_age_seconds {
+            Some(age) => Some(format!("restore tested {} ago", format_duration_without_years(age))),
+            None => (self.backed_up_volumes > 0).then(|| "restore not tested yet".to_owned()),
         }
     }
 

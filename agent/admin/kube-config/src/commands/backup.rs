@@ -2,6 +2,10 @@
 //! and writes the backup, and runs tar for the volumes.
 
 pub(crate) mod automatic;
+mod disks;
+mod listing;
+mod restore;
+mod ssh_hint;
 mod target;
 
 use std::fs::{self, File};
@@ -12,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use agent_socket::{AgentRequestError, BackupRequest, RestoreRequest, describe_age};
+use agent_socket::{AgentRequestError, BackupRequest, DiskSpaceRequest, RestoreRequest, describe_age};
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -22,7 +26,7 @@ use jiff::Timestamp;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;
 
-use self::automatic::RESTORE_LOSS;
+use self::restore::RESTORE_LOSS;
 use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
 use crate::commands::install;
 use crate::host::agent_settings::AgentSettings;
@@ -240,7 +244,11 @@ pub(crate) async fn run_restore(
         manifest.volumes.as_ref().filter(|volumes| restored_names.contains(&Some(&volumes.node)));
     ensure!(!args.only_volumes || own_volumes.is_some(), "the backup has no volumes of {}", info.node);
     let restored_volumes = match (own_volumes, &manifest.volumes) {
-        (Some(volumes), _) => unpack_volumes(manifest, volumes, source, &volumes_directory()?)?,
+        (Some(volumes), _) => {
+            let directory = volumes_directory()?;
+            make_room_for_volumes(&args.file, volumes, &directory, socket).await;
+            unpack_volumes(manifest, volumes, source, &directory)?
+        }
         (None, other_volumes) => {
             backup::read_volumes(manifest, source, io::sink())?;
             if let Some(IncludedVolumes { node, .. }) = other_volumes {
@@ -297,6 +305,18 @@ fn describe_backup(manifest: &Manifest) -> String {
         None => String::new(),
     };
     format!("state of cluster {} at revision {}, {age} old{volumes}", manifest.cluster_id, manifest.revision)
+}
+
+/// A backup does not state the size of its volumes, so the length of its file serves as a lower limit.
+async fn make_room_for_volumes(file: &Path, volumes: &IncludedVolumes, directory: &Path, socket: &Path) {
+    let file = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
+    let bytes = file.metadata().map_or(0, |metadata| metadata.len());
+    let is_needed =
+        bytes > 0 && volumes.names.iter().any(|name| find_parent_of_volume(directory, name).is_none());
+    let directory = directory.ancestors().find(|path| path.exists()).unwrap_or(directory).to_owned();
+    if is_needed && let Err(error) = post_to_agent(socket, &DiskSpaceRequest { directory, bytes }).await {
+        eprintln!("warning: cannot make room for the volumes: {error}");
+    }
 }
 
 /// Unpacks volumes, and moves them into `directory` when the whole backup is verified. Existing volumes are

@@ -64,9 +64,15 @@ pub(crate) enum VolumeSubcommand {
         /// Use the last backup up to this day or time, or the backup with this ID.
         #[arg(long, value_name = "DAY")]
         at: Option<String>,
-        /// The node that gets the volume. By default the volume's node, or this node if that one is lost.
+        /// The node that gets the volume. By default the volume's node, or the node with the other claims of its pods.
         #[arg(long)]
         node: Option<String>,
+        /// Restore only this file or directory, relative to the volume. The pods restart only if the path exists.
+        #[arg(long, conflicts_with = "node")]
+        path: Option<String>,
+        /// Erase the files that differ from the backup, if the disk has no room to keep them.
+        #[arg(long, conflicts_with_all = ["node", "path"])]
+        overwrite: bool,
     },
     /// Give a claim the data of its deleted volume. The claim need not exist yet. Its present files are put aside.
     Undelete {
@@ -110,6 +116,18 @@ fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
 /// Describes the commands that can take the present data away from a running application.
 fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
     let (claim, source) = match command {
+        VolumeSubcommand::Restore { claim, path: Some(path), .. } => {
+            return Some(format!(
+                "{claim} will get {path:?} from its backup. If that path exists now, the claim's pods restart, and the \
+                 replaced files stay on their node until you delete them."
+            ));
+        }
+        VolumeSubcommand::Restore { claim, overwrite: true, .. } => {
+            return Some(format!(
+                "{claim} will continue with its backup. Files that were added or changed since then can be erased \
+                 permanently. To save them first, type `kube-config auto-backup run`."
+            ));
+        }
         VolumeSubcommand::Restore { claim, .. } => (claim, "its backup".to_owned()),
         VolumeSubcommand::Undelete { claim, .. } => (claim, "the deleted volume".to_owned()),
         VolumeSubcommand::Recover { claim, copy_of: Some(former), force: true, .. } => {
@@ -160,9 +178,13 @@ pub(crate) async fn run(
         VolumeSubcommand::Recover { claim, from, copy_of: None, .. } => {
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
         }
-        VolumeSubcommand::Restore { claim, at, node } => {
-            let request =
-                VolumeRestoreRequest::Restore { claim: claim.clone(), at: at.clone(), node: node.clone() };
+        VolumeSubcommand::Restore { claim, at, node, path, overwrite } => {
+            let (claim, at) = (claim.clone(), at.clone());
+            let request = match path.clone() {
+                Some(path) => VolumeRestoreRequest::RestorePath { claim, at, path },
+                None if *overwrite => VolumeRestoreRequest::Overwrite { claim, at },
+                None => VolumeRestoreRequest::Restore { claim, at, node: node.clone() },
+            };
             return Ok(post_to_agent(socket, &request).await?);
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },

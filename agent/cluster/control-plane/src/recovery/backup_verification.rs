@@ -1,6 +1,7 @@
 //! Proves that a backup can be restored, by reading everything that a restore and the restored cluster read.
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use cluster::backup::StateBackup;
 use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
@@ -35,6 +36,16 @@ pub fn verify_backup(backup: &StateBackup) -> Result<VerifiedState> {
 /// The check of `kube-config backup` and `restore`, see [`kube_config::BackupVerifier`].
 pub fn find_unreadable_records(backup: &StateBackup) -> Result<Vec<String>> {
     Ok(verify_backup(backup)?.unreadable_records)
+}
+
+/// Returns the store's keys and values in a backup file. A value that cannot be decrypted stays encrypted.
+pub fn decrypt_records(mut archive: &[u8]) -> Result<Vec<(String, Bytes)>> {
+    let backup = StateBackup::read(&mut archive)?;
+    let keys = storage_keys_in_backup(&backup)?;
+    let decrypt = |KvRecord { key, value, .. }| {
+        (key.to_string(), keys.decrypt(&key, &value).ok().flatten().map_or(value, Bytes::from))
+    };
+    Ok(KeyspaceSnapshot::decode(&backup.state)?.records.into_iter().map(decrypt).collect())
 }
 
 /// Backups of versions without encryption have no keys.

@@ -41,6 +41,8 @@ pub struct RestoringNode {
     pub pod_cidr: Option<ipnet::Ipv4Net>,
     /// The names of lost nodes whose volumes are now on this one.
     pub replaced_nodes: Vec<String>,
+    /// False if the caller has already chosen the nodes of the volumes.
+    pub moves_volumes: bool,
 }
 
 /// Writes the files with which this node starts as the only voter of the restored cluster. `node.json` is
@@ -72,7 +74,8 @@ pub fn install_backup(
     let now = sys::unix_now();
     let incarnation = next_incarnation(known_incarnation, backup.manifest.created, now);
     let revision = first_revision(incarnation, snapshot.revision);
-    let restored_snapshot = restore_records(snapshot, &member, &node.replaced_nodes, revision)?;
+    let restored_snapshot =
+        restore_records(snapshot, &member, &node.replaced_nodes, node.moves_volumes, revision)?;
     let members = decode_members(&restored_snapshot.records);
     files.delete_pending_stores()?;
     store::create_store_directory(&files.pending_raft_directory(member.id), member.id, restored_snapshot)?;
@@ -114,6 +117,7 @@ fn restore_records(
     snapshot: KeyspaceSnapshot,
     own_member: &ClusterMember,
     replaced_nodes: &[String],
+    moves_volumes: bool,
     revision: Revision,
 ) -> Result<KeyspaceSnapshot> {
     let own_key = format!("{MEMBER_KEY_PREFIX}{}", own_member.name);
@@ -137,7 +141,7 @@ fn restore_records(
             Some(serde_json::to_vec(&ClusterMember { id: new_raft_id(), ..member })?)
         } else if let Some(node) = record.key.strip_prefix(NODE_KEY_PREFIX) {
             set_master_label(&record.value, node == own_member.name)
-        } else if record.key.starts_with(VOLUME_KEY_PREFIX) {
+        } else if moves_volumes && record.key.starts_with(VOLUME_KEY_PREFIX) {
             move_volume(&record.value, is_replaced, &own_member.name)
         } else {
             None
@@ -275,6 +279,7 @@ mod tests {
             api_port: 6443,
             pod_cidr: None,
             replaced_nodes: Vec::from_iter(replaced_node.map(str::to_owned)),
+            moves_volumes: true,
         }
     }
 
@@ -344,7 +349,7 @@ mod tests {
         let backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
         let restore = |replaced_nodes: &[String]| {
             let snapshot = KeyspaceSnapshot::decode(&backup.state).unwrap();
-            restore_records(snapshot, &member("new", 7), replaced_nodes, 10).unwrap().into_kv()
+            restore_records(snapshot, &member("new", 7), replaced_nodes, true, 10).unwrap().into_kv()
         };
         let volume = |kv: &store::InMemoryKv, name: &str| -> Value {
             serde_json::from_slice(&kv.get(&format!("{VOLUME_KEY_PREFIX}{name}")).unwrap().value).unwrap()
@@ -363,7 +368,7 @@ mod tests {
     fn label_of_the_master_moves_to_the_restored_node() {
         let backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
         let snapshot = KeyspaceSnapshot::decode(&backup.state).unwrap();
-        let kv = restore_records(snapshot, &member("b", 7), &[], 10).unwrap().into_kv();
+        let kv = restore_records(snapshot, &member("b", 7), &[], true, 10).unwrap().into_kv();
         let labels = |node: &str| -> Value {
             let record = kv.get(&format!("{NODE_KEY_PREFIX}{node}")).unwrap();
             serde_json::from_slice::<Value>(&record.value).unwrap()["metadata"]["labels"].take()

@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 use crate::health::membership_loss::{MembershipLoss, MembershipStatus};
 use crate::keys::node_tls::NodeCredentials;
-use crate::peers::member_client::get_from_node;
+use crate::peers::member_client::{MemberClient, get_from_node};
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 use crate::peers::node_stream::{self, NodeStreamKind};
 use crate::state::member_roster::MemberRoster;
@@ -139,12 +139,8 @@ impl SuccessorFollower {
     /// node is not one of them. The leader proves with its certificate that it has the CA's key.
     async fn request_members(&self, host: IpAddr) -> Result<(u64, Option<Vec<ClusterMember>>)> {
         let address = SocketAddr::new(host, self.api_port);
-        let incarnation = self.roster.incarnation();
-        let stream = node_stream::connect_to_address(address, NodeStreamKind::ViaRelay, incarnation).await?;
-        let tls = self.credentials.borrow().client_config(b"http/1.1")?;
-        let path = format!("{MEMBERSHIP_API_PREFIX}members");
-        let response =
-            get_from_node(stream, tls, pki::API_SERVER_DNS_NAME, &path, MAX_RESPONSE_BYTES).await?;
+        let credentials = self.credentials.borrow().clone();
+        let response = request_members_at(address, self.roster.incarnation(), &credentials).await?;
         let incarnation = incarnation_of_response(&response)?;
         if response.status() == StatusCode::FORBIDDEN {
             return Ok((incarnation, None));
@@ -152,6 +148,32 @@ impl SuccessorFollower {
         ensure!(response.status().is_success(), "{}", response.status());
         Ok((incarnation, Some(serde_json::from_slice(response.body())?)))
     }
+}
+
+async fn request_members_at(
+    address: SocketAddr,
+    incarnation: u64,
+    credentials: &NodeCredentials,
+) -> Result<Response<bytes::Bytes>> {
+    let stream = node_stream::connect_to_address(address, NodeStreamKind::ViaRelay, incarnation).await?;
+    let (tls, path) = (credentials.client_config(b"http/1.1")?, format!("{MEMBERSHIP_API_PREFIX}members"));
+    get_from_node(stream, tls, pki::API_SERVER_DNS_NAME, &path, MAX_RESPONSE_BYTES).await
+}
+
+/// Returns whether a newer incarnation answers at the address of another member. A restore that has replaced all nodes
+/// announces itself to none of them, so old nodes with a majority have to ask.
+pub async fn has_successor(client: &MemberClient) -> bool {
+    let (incarnation, members) = (client.roster.incarnation(), client.roster.get());
+    let credentials = client.tls.credentials.borrow().clone();
+    let mut requests = Vec::new();
+    for member in members.iter().filter(|member| member.name != client.own_name) {
+        for host in &member.addresses {
+            let address = SocketAddr::new(*host, member.port);
+            requests.push(timeout(REQUEST_TIMEOUT, request_members_at(address, incarnation, &credentials)));
+        }
+    }
+    let mut responses = futures::future::join_all(requests).await.into_iter().flatten().flatten();
+    responses.any(|response| incarnation_of_response(&response).is_ok_and(|other| other > incarnation))
 }
 
 /// Returns the incarnation of the leader that sent a response of the membership API.

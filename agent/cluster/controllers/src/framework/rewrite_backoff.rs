@@ -189,10 +189,7 @@ mod tests {
         let mut fixture = cluster_with_load_balancer();
         assert_eq!(count_rewrites::<Service>(&mut fixture, "status", &json!({"loadBalancer": {}})), 8);
         let [event] = fixture.recorded_events.as_slice() else { panic!("{:?}", fixture.recorded_events) };
-        assert!(
-            event.starts_with("ControllerConflict") && event.contains("load_balancer = false"),
-            "{event}"
-        );
+        assert!(event.starts_with("ControllerConflict") && event.contains("loadBalancer: false"), "{event}");
         add_node(&mut fixture, "n2", "192.168.1.2");
         fixture.reconcile_until_idle();
         let status = json!(fixture.sim.get::<Service>("default", "web").unwrap().status);

@@ -72,6 +72,9 @@ impl VolumeMounter<'_> {
         let is_block = spec.volume_mode.as_deref() == Some("Block");
         let path = match (&spec.local, &spec.host_path) {
             (Some(local), _) => {
+                if !LocalVolumes::is_provisioned(&volume) {
+                    self.ensure_no_data_is_awaited(local.path.as_ref()).await?;
+                }
                 let (volumes, object, path) =
                     (self.local_volumes.clone(), volume.clone(), local.path.clone());
                 let path = sys::run_blocking(move || volumes.resolve_path(&object, &path)).await?;
@@ -95,6 +98,7 @@ impl VolumeMounter<'_> {
                 path
             }
             (None, Some(source)) => {
+                self.ensure_no_data_is_awaited(source.path.as_ref()).await?;
                 set_up_host_path(source).await?;
                 PathBuf::from(&source.path)
             }

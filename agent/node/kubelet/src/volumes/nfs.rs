@@ -1,4 +1,4 @@
-//! Mounts volumes of type `nfs` with the kernel's client. Nodes have no `mount.nfs`, so this module does that
+//! Mounts volumes of type `nfs` with the kernel's client. A node may lack `mount.nfs`, so this module does that
 //! program's work: it looks up the server and tries NFS versions.
 
 use std::ffi::CString;

@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
+    ConfigMap, Namespace, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
 };
 use kube_core::Resource;
 use kube_core::params::ListParams;
@@ -82,6 +82,8 @@ pub trait ObjectSources: Send + Sync {
         namespace: &str,
         node: &str,
     ) -> Result<Vec<String>, ObjectReadError>;
+    /// Whether the namespace `kube-system` has this annotation.
+    async fn has_cluster_annotation(&self, name: &str) -> Result<bool, ApiError>;
     /// Yields an item for the object's current state and whenever the object is created, changed or deleted.
     fn watch_changes(&self, namespace: &str, source: &ConfigObject) -> BoxStream<'static, ()>;
 }
@@ -283,6 +285,11 @@ impl csi::VolumeSources for ApiObjectSources {
 
 #[async_trait::async_trait]
 impl ObjectSources for ApiObjectSources {
+    async fn has_cluster_annotation(&self, name: &str) -> Result<bool, ApiError> {
+        let namespace = ResourceApi::<Namespace>::all(self.client.clone()).get_opt("kube-system").await?;
+        Ok(namespace.and_then(|namespace| namespace.metadata.annotations?.remove(name)).is_some())
+    }
+
     fn watch_changes(&self, namespace: &str, source: &ConfigObject) -> BoxStream<'static, ()> {
         let key = (namespace.to_owned(), source.clone());
         let mut watches = self.watches.lock();

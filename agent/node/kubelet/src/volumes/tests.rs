@@ -25,6 +25,9 @@ fn format_error<E: std::error::Error + 'static>(error: E) -> String {
 
 #[async_trait::async_trait]
 impl ObjectSources for FakeObjectSources {
+    async fn has_cluster_annotation(&self, _: &str) -> Result<bool, api_client::ApiError> {
+        Ok(false)
+    }
     async fn get_config_map(&self, _: &str, name: &str) -> Result<ObjectData, ObjectReadError> {
         match name {
             "there" => Ok(self.0.clone()),

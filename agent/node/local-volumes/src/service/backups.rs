@@ -1,27 +1,32 @@
-//! Lets a backup read a volume as of one instant, and turns restored files into a copy, from which a recovery continues.
+//! Lets a backup read a volume as of one instant.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use volume_copy::{CopyOrigin, CopyStore, DirectorySnapshot, convert_to_copy};
-use volume_rules::{DataHistory, LocalVolume};
+use volume_copy::DirectorySnapshot;
+use volume_rules::LocalVolume;
 
 use super::VolumeCopyService;
 use crate::error::{LocalVolumeError, file_error};
 use crate::pause::PodsOfVolume;
-use crate::storage::{origin_of_copy, rename_durably};
 
-/// A volume as the API had it when it was opened. All methods block.
+/// A volume as the API had it when it was opened. Methods block unless they are async.
+#[derive(Clone)]
 pub struct BackedUpVolume {
-    service: Arc<VolumeCopyService>,
+    pub(super) service: Arc<VolumeCopyService>,
     pub volume: LocalVolume,
+    is_hand_made: bool,
 }
 
 impl VolumeCopyService {
     pub async fn open_for_backup(self: &Arc<Self>, name: &str) -> Result<BackedUpVolume, LocalVolumeError> {
-        Ok(BackedUpVolume { service: self.clone(), volume: self.read_volume(name).await?.1 })
+        let volume = self.read_volume(name).await?.1;
+        Ok(BackedUpVolume { service: self.clone(), volume, is_hand_made: false })
+    }
+
+    /// For a PersistentVolume that was created by hand. `volume` needs only its name, its claim and its path.
+    pub fn open_host_volume(self: &Arc<Self>, volume: LocalVolume) -> BackedUpVolume {
+        BackedUpVolume { service: self.clone(), volume, is_hand_made: true }
     }
 }
 
@@ -35,6 +40,9 @@ impl BackedUpVolume {
         read: impl FnOnce(&DirectorySnapshot) -> Result<T, E>,
     ) -> Result<T, E> {
         let (volumes, volume) = (&self.service.volumes, &self.volume);
+        if self.is_hand_made {
+            return self.service.with_host_snapshot(&volume.path, changed_since, make_room, read);
+        }
         if volume.placement.node != volumes.node_name() || volume.is_stopped() {
             return Err(LocalVolumeError::Moving.into());
         }
@@ -58,37 +66,5 @@ impl BackedUpVolume {
         // The next snapshot needs the space at once.
         sys::remove_tree(&scratch.path).map_err(file_error(&scratch.path))?;
         result
-    }
-
-    /// `download` fills an empty directory, and returns the volume's root in it. The files become the copy of a volume
-    /// `former_volume`, which does not exist. The volume's own data is not changed.
-    pub fn import_copy<E: From<LocalVolumeError>>(
-        &self,
-        former_volume: &str,
-        download: impl FnOnce(&Path) -> Result<PathBuf, E>,
-    ) -> Result<(), E> {
-        let path = self.service.directory_of(&self.volume)?;
-        self.service.check_copy_location(&self.volume, &path)?;
-        match self.service.volumes.directories.check_directory(&path) {
-            Ok(()) | Err(LocalVolumeError::DirectoryMissing(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let files = self.service.volumes.files(&self.volume, &path);
-        let target = CopyStore::new(files.copy_store().path().with_file_name(former_volume));
-        let scratch = files.new_scratch_directory();
-        let (directory, store) = (scratch.path.join("files"), CopyStore::new(scratch.path.join("copy")));
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)
-            .map_err(file_error(&directory))?;
-        let root = download(&directory)?;
-        // No other data descends from a new generation, so the recovery puts all present data aside.
-        let origin = origin_of_copy(former_volume, &DataHistory::of_legacy_copy(0, rand::random()), true);
-        let origin = CopyOrigin { claim: self.volume.claim.clone(), ..origin };
-        convert_to_copy(&root, &store, origin)
-            .and_then(|()| target.delete())
-            .map_err(LocalVolumeError::Copy)?;
-        Ok(rename_durably(store.path(), target.path())?)
     }
 }

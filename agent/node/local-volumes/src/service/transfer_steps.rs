@@ -93,7 +93,10 @@ impl VolumeCopyService {
         }
     }
 
-    async fn wait_until_unused(self: &Arc<Self>, volume: &LocalVolume) -> Result<(), LocalVolumeError> {
+    pub(super) async fn wait_until_unused(
+        self: &Arc<Self>,
+        volume: &LocalVolume,
+    ) -> Result<(), LocalVolumeError> {
         let deadline = tokio::time::Instant::now() + POD_END_TIMEOUT;
         let check = |service: &Self, _: &LocalVolume, path: &Path| {
             let is_used = service.volumes.directories.pods_using(path).next().is_some();

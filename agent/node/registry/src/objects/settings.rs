@@ -22,11 +22,13 @@ pub struct RegistrySettings {
     /// `deleteUntaggedAfterDays`: how long an image is kept after its last tag was moved or deleted. `None`
     /// means forever.
     pub untagged_lifetime: Option<Duration>,
+    /// `aliases`: further hosts that mean the registry in image references, separated by spaces.
+    pub aliases: Vec<String>,
 }
 
 impl Default for RegistrySettings {
     fn default() -> Self {
-        Self { enabled: false, anonymous_pull: true, untagged_lifetime: None }
+        Self { enabled: false, anonymous_pull: true, untagged_lifetime: None, aliases: Vec::new() }
     }
 }
 
@@ -39,6 +41,7 @@ impl From<&BTreeMap<String, String>> for RegistrySettings {
             // A mistake must not make private images public.
             anonymous_pull: value("anonymousPull").is_none_or(|value| value == "true"),
             untagged_lifetime: days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600)),
+            aliases: value("aliases").unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
         }
     }
 }

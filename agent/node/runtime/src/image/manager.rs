@@ -28,7 +28,7 @@ pub(crate) struct ImageManager {
     pub(crate) blob_locks: Arc<NamedLocks>,
     pub(crate) rate_limits: Arc<RateLimits>,
     pub(crate) sharing: Arc<ImageSharing>,
-    store: ImageStore,
+    pub(super) store: ImageStore,
     /// Held while images are added or their files deleted. Only background threads may wait for it.
     file_lock: Mutex<()>,
     /// Held while the images of a new container are looked up, and while an unused image is removed.

@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 pub(crate) mod background_work;
 pub(crate) mod layers;
+pub(crate) mod loaded;
 pub(crate) mod manager;
 pub(crate) mod manifest;
 pub(crate) mod nullable_json;

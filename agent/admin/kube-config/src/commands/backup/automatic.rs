@@ -1,22 +1,24 @@
 //! `kube-config auto-backup`.
 
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{
-    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, AutoRestoreRequest, BackupRetention,
-    BackupSnapshot, CommandErrorCode,
+    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, BackupRetention, CommandErrorCode,
 };
 use anyhow::{Context, Result};
 use auto_backup::format_local_time;
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use serde_json::json;
-use sys::format_size;
 
-use super::target::{SSH_KEY_PATH, describe_target, read_recovery_key};
-use crate::agent_request::{fetch_from_agent, post_to_agent};
-use crate::commands::install;
+use super::disks::print_connected_disks;
+use super::listing::{
+    BackupObjectArgs, BackupSourceArgs, STATE_NAME, UNEXPECTED_RESPONSE, list_backups, print_objects,
+};
+use super::restore::{self, AutoRestoreArgs};
+use super::ssh_hint::describe_key_authorization;
+use super::target::{describe_target, read_recovery_key};
+use crate::agent_request::fetch_from_agent;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
@@ -35,28 +37,21 @@ enum AutoBackupSubcommand {
     Disable,
     /// Make a backup now.
     Run,
-    /// Check the repository and a part of its data now, and delete the backups that are no longer kept.
+    /// Check the repository now, repair damage, test a restore, and delete the backups that are no longer kept.
     Check,
     /// List the backups.
-    Ls,
+    Ls(BackupSourceArgs),
+    /// Print the objects of a backup as YAML, including Secrets.
+    Objects(BackupObjectArgs),
     /// Print the recovery key.
     Key,
-    /// Bring back a lost cluster with all its volumes on this node.
-    Restore {
-        /// The file with the recovery key, or - for the standard input.
-        key: PathBuf,
-        /// Use the last backup up to this day or time, or the backup with this ID.
-        #[arg(long, value_name = "DAY")]
-        at: Option<String>,
-        /// This node's address, if it has several.
-        #[arg(long)]
-        address: Option<IpAddr>,
-    },
+    /// Bring back a lost cluster with all its volumes on this node, or return one namespace to an earlier day.
+    Restore(AutoRestoreArgs),
 }
 
 #[derive(Debug, Args)]
 struct EnableArgs {
-    /// A partition or a mounted directory of this node, sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET or rest:https://[USER@]HOST/.
+    /// A disk or a mounted directory of this node, nfs://HOST/DIRECTORY, smb://[USER@]HOST/SHARE/DIRECTORY, sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET or rest:https://[USER@]HOST/.
     target: Option<String>,
     /// Continue the backups of this recovery key. - reads it from the standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "target")]
@@ -73,11 +68,10 @@ struct EnableArgs {
     /// Keep one backup for each of the last COUNT months (6).
     #[arg(long, value_name = "COUNT")]
     keep_monthly: Option<u16>,
+    /// on or off: whether to save the images of the cluster's registry and of `kube-config load` (on for new backups).
+    #[arg(long, value_name = "SWITCH", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    images: Option<bool>,
 }
-
-const UNEXPECTED_RESPONSE: &str = "the response of the leader lacks the result: try again";
-
-pub(super) const RESTORE_LOSS: &str = "The cluster returns to the backup, and its remaining nodes follow. Objects lose all changes since the backup.";
 
 /// Returns a hint if the word after `kube-config backup` was probably meant for `auto-backup`.
 pub(crate) fn suggest_for_verb(word: &str) -> Option<String> {
@@ -103,7 +97,8 @@ pub(crate) async fn run(
             status if as_json => print_json(&json!({"backups": status}))?,
             Some(status) => println!("{}", format_status(&status).join("\n")),
             None => {
-                println!("Nightly backups are off. `kube-config auto-backup enable TARGET` turns them on")
+                println!("Nightly backups are off. `kube-config auto-backup enable TARGET` turns them on");
+                print_connected_disks();
             }
         },
         Some(AutoBackupSubcommand::Enable(args)) => {
@@ -130,32 +125,20 @@ pub(crate) async fn run(
         }
         Some(AutoBackupSubcommand::Run) => {
             fetch_from_agent(socket, &AutoBackupRequest::Run).await?;
-            println!("The backup is complete");
+            println!("{}", describe_finished_backup(socket).await?);
         }
         Some(AutoBackupSubcommand::Check) => {
             fetch_from_agent(socket, &AutoBackupRequest::Check).await?;
-            println!("The check has found no damage, and has deleted the backups that are no longer kept");
+            println!("The repository has passed the check");
         }
-        Some(AutoBackupSubcommand::Ls) => {
-            match fetch_from_agent(socket, &AutoBackupRequest::List)
-                .await?
-                .into_snapshots()
-                .context(UNEXPECTED_RESPONSE)?
-            {
-                snapshots if as_json => print_json(&json!({"snapshots": snapshots}))?,
-                snapshots => println!("{}", format_snapshots(snapshots).join("\n")),
-            }
-        }
+        Some(AutoBackupSubcommand::Ls(args)) => list_backups(args, socket, as_json).await?,
+        Some(AutoBackupSubcommand::Objects(args)) => print_objects(args, socket, as_json).await?,
         Some(AutoBackupSubcommand::Key) => {
             let response = fetch_from_agent(socket, &AutoBackupRequest::Key).await?;
             print_key(&response.into_recovery_key().context(UNEXPECTED_RESPONSE)?, as_json)?
         }
-        Some(AutoBackupSubcommand::Restore { key, at, address }) => {
-            install::require_memory_controller()?;
-            let request =
-                AutoRestoreRequest { key: read_recovery_key(key)?, at: at.clone(), address: *address };
-            confirm_destruction(confirmation, RESTORE_LOSS)?;
-            post_to_agent(socket, &request).await?;
+        Some(AutoBackupSubcommand::Restore(args)) => {
+            restore::run(args, socket, as_json, confirmation).await?
         }
     }
     Ok(())
@@ -218,16 +201,27 @@ async fn enable(args: &EnableArgs, socket: &Path, as_json: bool) -> Result<()> {
         None => args.key.as_deref().map(read_recovery_key).transpose()?,
     };
     let (has_target, &EnableArgs { keep_daily, keep_weekly, keep_monthly, .. }) = (key.is_some(), args);
+    if !has_target
+        && fetch_from_agent(socket, &AutoBackupRequest::Status)
+            .await
+            .is_ok_and(|status| status.into_status().is_none())
+    {
+        print_connected_disks();
+    }
     let time_zone = TimeZone::system().iana_name().unwrap_or("UTC").to_owned();
-    let changes =
-        AutoBackupChanges { key, time: args.at.clone(), time_zone, keep_daily, keep_weekly, keep_monthly };
+    let changes = AutoBackupChanges {
+        key,
+        time: args.at.clone(),
+        time_zone,
+        keep_daily,
+        keep_weekly,
+        keep_monthly,
+        images: args.images,
+    };
     let response = fetch_from_agent(socket, &AutoBackupRequest::Enable(changes)).await.map_err(|error| {
-        match args.target.is_some() && error.code() == Some(CommandErrorCode::SshKeyRefused) {
-            true => anyhow::anyhow!(
-                "the server does not accept this node's key. Type `ssh-copy-id -i {SSH_KEY_PATH} USER@HOST`, or enter \
-                 {SSH_KEY_PATH}.pub in the settings of your NAS. Then repeat this command"
-            ),
-            false => anyhow::Error::new(error).context("nothing was changed"),
+        match args.target.as_ref().filter(|_| error.code() == Some(CommandErrorCode::SshKeyRefused)) {
+            Some(target) => anyhow::anyhow!(describe_key_authorization(target)),
+            None => anyhow::Error::new(error).context("nothing was changed"),
         }
     })?;
     if has_target {
@@ -238,15 +232,28 @@ async fn enable(args: &EnableArgs, socket: &Path, as_json: bool) -> Result<()> {
         print_key(&response.into_recovery_key().context(UNEXPECTED_RESPONSE)?, as_json)?;
     }
     let status = fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status();
-    eprintln!("{}", describe_settings(&status.context(UNEXPECTED_RESPONSE)?));
+    let status = status.context(UNEXPECTED_RESPONSE)?;
+    eprintln!("{}", describe_settings(&status));
+    anyhow::ensure!(
+        args.images.is_none() || status.images == args.images,
+        "the leader's version does not know --images: upgrade all nodes, and repeat the command"
+    );
     if has_target {
         eprintln!("The first backup begins now, and continues if you press Ctrl+C");
         fetch_from_agent(socket, &AutoBackupRequest::Run)
             .await
             .context("backups are on, but the first one has failed")?;
-        eprintln!("The backup is complete");
+        eprintln!("{}", describe_finished_backup(socket).await?);
     }
     Ok(())
+}
+
+async fn describe_finished_backup(socket: &Path) -> Result<&'static str> {
+    let status = fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status();
+    Ok(match status.context(UNEXPECTED_RESPONSE)?.unsaved.is_empty() {
+        true => "The backup is complete",
+        false => "The backup has the state and the claims, but lacks the data in the warnings above",
+    })
 }
 
 fn describe_settings(status: &AutoBackupStatus) -> String {
@@ -263,12 +270,16 @@ fn describe_settings(status: &AutoBackupStatus) -> String {
     )
 }
 
-const STATE_NAME: &str = "(cluster state)";
-
 fn format_status(status: &AutoBackupStatus) -> Vec<String> {
     let format_time = |time: Option<i64>| time.map_or_else(|| "none yet".to_owned(), format_local_time);
     let mut lines =
         vec![describe_settings(status), format!("Last check: {}", format_time(status.checked_at))];
+    lines.push(format!("Last test restore: {}", format_time(status.restore_proved_at)));
+    lines.extend(
+        status
+            .is_append_only
+            .then(|| "The server allows no deletion, so it has to delete old backups itself".to_owned()),
+    );
     lines.extend(status.is_running.then(|| "A backup, a check or a restore is running".to_owned()));
     let claims = status.claims.iter().map(|claim| match &claim.exclusion {
         Some(reason) => [claim.claim.clone(), format!("left out: {reason}")],
@@ -277,15 +288,7 @@ fn format_status(status: &AutoBackupStatus) -> Vec<String> {
     let first_rows = [["", ""], ["DATA", "LAST BACKUP"], [STATE_NAME, &format_time(status.state_saved_at)]]
         .map(|row| row.map(str::to_owned));
     lines.extend(align_columns(first_rows.into_iter().chain(claims)));
+    lines.extend(status.unsaved.iter().map(|data| format!("\nnot saved: {data}")));
     lines.extend(status.problems.iter().map(|problem| format!("\nproblem: {problem}")));
     lines
-}
-
-fn format_snapshots(mut snapshots: Vec<BackupSnapshot>) -> Vec<String> {
-    snapshots.sort_by(|a, b| a.claim.cmp(&b.claim));
-    let rows = snapshots.into_iter().map(|BackupSnapshot { id, time, claim, bytes, .. }| {
-        let data = if claim.is_empty() { STATE_NAME.to_owned() } else { claim };
-        [data, format_local_time(time), bytes.map(format_size).unwrap_or_default(), id]
-    });
-    align_columns([["DATA", "TIME", "SIZE", "ID"].map(str::to_owned)].into_iter().chain(rows))
 }

@@ -1,6 +1,6 @@
 //! Collects what is needed to reach the target of automatic backups.
 
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{env, fs};
@@ -10,8 +10,10 @@ use auto_backup::{
     DIRECTORY_ON_DISK, DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, S3_VARIABLES, SSH_KEY_VARIABLE,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use rustix::process::{Signal, getpid, kill_process};
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use super::disks::identify_disk;
 use super::open_backup;
 
 /// The key is only for backups, because it becomes a part of the recovery key.
@@ -33,7 +35,7 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
     let mut key = RecoveryKey::default();
     key.set(REPOSITORY_VARIABLE, target);
     if target.starts_with("/dev/") {
-        key.set(DISK_VARIABLE, &identify_disk(target)?);
+        key.set(DISK_VARIABLE, &identify_disk(Path::new(target)).await?);
         key.set(REPOSITORY_VARIABLE, DIRECTORY_ON_DISK);
     } else if target.starts_with("sftp:") {
         key.set_encoded(SSH_KEY_VARIABLE, &ensure_ssh_key().await.context("cannot create a key for SSH")?);
@@ -45,37 +47,61 @@ pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
             &read_credential(env::var("AWS_SECRET_ACCESS_KEY").ok(), secret, "Secret access key")?,
         );
         env::var("AWS_DEFAULT_REGION").iter().for_each(|value| key.set(region, value));
-    } else if let Some((start, end)) = split_at_missing_password(target) {
-        let password = ask_unless_set(env::var("RESTIC_REST_PASSWORD").ok(), "Password for the REST server")?;
-        if !password.is_empty() {
-            key.set(
-                REPOSITORY_VARIABLE,
-                &format!("{start}:{}{end}", utf8_percent_encode(&password, NON_ALPHANUMERIC)),
+    } else if target.starts_with("smb:") {
+        key.set(REPOSITORY_VARIABLE, &add_password(target, env::var("SMB_PASSWORD").ok(), "SMB_PASSWORD")?);
+    } else if target.starts_with("rest:") {
+        let target = add_user(target, env::var("RESTIC_REST_USERNAME").ok());
+        let password = env::var("RESTIC_REST_PASSWORD").ok();
+        key.set(REPOSITORY_VARIABLE, &add_password(&target, password, "RESTIC_REST_PASSWORD")?);
+    }
+    if let Some(path) = env::var_os("RESTIC_CACERT").filter(|path| !path.is_empty()) {
+        let path = Path::new(&path);
+        if target.starts_with("s3:") || target.starts_with("rest:") {
+            let pem =
+                text_file::read_pem_text(path).with_context(|| format!("cannot read {}", path.display()))?;
+            ensure!(
+                key.set_ca_certificates(&pem).is_ok(),
+                "{} has no certificate in the PEM format",
+                path.display()
             );
+        } else {
+            eprintln!("warning: RESTIC_CACERT is not used, because the target is no S3 or REST server");
         }
     }
     Ok(key)
 }
 
-/// Splits the address of a REST server after its user, unless a password follows.
-fn split_at_missing_password(target: &str) -> Option<(&str, &str)> {
-    let (_, address) = target.strip_prefix("rest:")?.split_once("://")?;
-    let (user, _) = address.split('/').next()?.rsplit_once('@')?;
-    (!user.contains(':')).then(|| target.split_at(target.len() - address.len() + user.len()))
+/// A user in the address wins, as in restic.
+fn add_user(target: &str, user: Option<String>) -> String {
+    match (target.split_once("://"), user.filter(|user| !user.is_empty())) {
+        (Some((scheme, address)), Some(user))
+            if !address.split('/').next().unwrap_or_default().contains('@') =>
+        {
+            format!("{scheme}://{}@{address}", utf8_percent_encode(&user, NON_ALPHANUMERIC))
+        }
+        _ => target.to_owned(),
+    }
 }
 
-/// Returns the UUID of the file system, because the name of a disk can change at each boot.
-fn identify_disk(device: &str) -> Result<String> {
-    // blkid also finds no file system on a disk that it cannot read, and the user must not be told to erase that disk.
-    fs::File::open(device)
-        .and_then(|mut disk| disk.read_exact(&mut [0; 4096]))
-        .with_context(|| format!("cannot read {device} (`lsblk -f` lists the disks)"))?;
-    data_disk::read_file_system_uuid(Path::new(device))?.with_context(|| {
-        format!(
-            "{device} has no file system: name a partition from `lsblk -f`, or, if the disk has no partitions \
-             and no data, format it with `mkfs.ext4 {device}`"
-        )
+/// `password` is the value of the environment variable `variable`.
+fn add_password(target: &str, password: Option<String>, variable: &str) -> Result<String> {
+    let Some((start, end)) = split_at_missing_password(target) else {
+        if password.is_some_and(|password| !password.is_empty()) {
+            eprintln!("warning: {variable} is not used, because the target does not have the form USER@HOST");
+        }
+        return Ok(target.to_owned());
+    };
+    Ok(match ask_unless_set(password, "Password for the server")?.as_str() {
+        "" => target.to_owned(),
+        password => format!("{start}:{}{end}", utf8_percent_encode(password, NON_ALPHANUMERIC)),
     })
+}
+
+/// Splits the address of a server after its user, unless a password follows.
+fn split_at_missing_password(target: &str) -> Option<(&str, &str)> {
+    let (_, address) = target.split_once("://")?;
+    let (user, _) = address.split('/').next()?.rsplit_once('@')?;
+    (!user.contains(':')).then(|| target.split_at(target.len() - address.len() + user.len()))
 }
 
 async fn ensure_ssh_key() -> Result<Vec<u8>> {
@@ -93,8 +119,7 @@ async fn ensure_ssh_key() -> Result<Vec<u8>> {
 fn ask_unless_set(value: Option<String>, prompt: &str) -> Result<String> {
     let mut value = value.unwrap_or_default();
     if value.is_empty() && io::stdin().is_terminal() {
-        eprint!("{prompt} (not shown): ");
-        value = read_line_without_echo().context("cannot read the answer")?;
+        value = read_line_without_echo(prompt).context("cannot read the answer")?;
     }
     Ok(value.trim_end_matches(['\r', '\n']).to_owned())
 }
@@ -108,15 +133,28 @@ fn read_credential(value: Option<String>, variable: &str, prompt: &str) -> Resul
     Ok(value.trim().to_owned())
 }
 
-fn read_line_without_echo() -> io::Result<String> {
-    let (input, mut line) = (io::stdin(), String::new());
+/// Ctrl+C and Ctrl+\ end the line instead of the process, so the echo is on again before the signal is sent.
+fn read_line_without_echo(prompt: &str) -> io::Result<String> {
+    let mut input = io::stdin().lock();
     let original = tcgetattr(&input)?;
+    let keys = [SpecialCodeIndex::VINTR, SpecialCodeIndex::VQUIT].map(|index| original.special_codes[index]);
     let mut hidden = original.clone();
-    hidden.local_modes = (hidden.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    hidden.local_modes = (hidden.local_modes - LocalModes::ECHO - LocalModes::ISIG) | LocalModes::ICANON;
+    hidden.special_codes[SpecialCodeIndex::VEOL] = keys[0];
+    hidden.special_codes[SpecialCodeIndex::VEOL2] = keys[1];
     tcsetattr(&input, OptionalActions::Now, &hidden)?;
-    let result = input.read_line(&mut line);
+    eprint!("{prompt} (not shown): ");
+    // One read of a terminal returns one line.
+    let line = input.fill_buf().map(<[u8]>::to_vec);
     tcsetattr(&input, OptionalActions::Now, &original)?;
-    result.map(|_| line)
+    eprint!("\n");
+    let line = line?;
+    input.consume(line.len());
+    if line.last().is_some_and(|key| keys.contains(key)) {
+        kill_process(getpid(), Signal::INT)?;
+        return Err(io::ErrorKind::Interrupted.into());
+    }
+    String::from_utf8(line).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -124,13 +162,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_rest_user_without_a_password_needs_one() {
+    fn credentials_of_the_environment_complete_the_address() {
+        for (target, expected) in [
+            ("rest:http://nas/a@b", "rest:http://me:a%2Fb@nas/a@b"),
+            ("rest:http://you@nas/", "rest:http://you:a%2Fb@nas/"),
+        ] {
+            let target = add_user(target, Some("me".into()));
+            assert_eq!(add_password(&target, Some("a/b".into()), "").unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_user_without_a_password_needs_one() {
         for (target, expected) in [
             ("rest:https://me@nas:8000/a", Some(("rest:https://me", "@nas:8000/a"))),
             ("rest:http://me@example.com@[fd00::1]", Some(("rest:http://me@example.com", "@[fd00::1]"))),
             ("rest:https://me:secret@nas/", None),
             ("rest:https://nas/me@home", None),
-            ("sftp://me@nas/a", None),
+            ("smb://me@nas/a", Some(("smb://me", "@nas/a"))),
         ] {
             assert_eq!(split_at_missing_password(target), expected, "{target}");
         }

@@ -27,8 +27,9 @@ pub(super) fn find_address_fault(service: &Service, cx: &ReconcileContext<'_>) -
     let (cause, next_step) = if !cx.config.load_balancer {
         (
             "Bramble's load balancer is turned off, and no other one has assigned an address".to_owned(),
-            "Repair your own load balancer. To use Bramble's, remove `load_balancer = false` from \
-             /etc/bramble/config.toml on each node, and run `systemctl restart bramble`."
+            "Repair your own load balancer. To use Bramble's, set `loadBalancer: true` with `kubectl edit \
+             clustersettings`. On each node, remove any `load_balancer = false` from /etc/bramble/config.toml, and run \
+             `systemctl restart bramble`."
                 .to_owned(),
         )
     } else if let Some(message) = find_pool_refusal(service) {

@@ -98,7 +98,7 @@ impl LayerUnpackError {
 
 /// A temporary directory that is deleted when this value is dropped, unless it was renamed.
 #[derive(Debug)]
-struct TempDir(PathBuf);
+pub(crate) struct TempDir(pub(crate) PathBuf);
 
 impl TempDir {
     fn create(path: PathBuf) -> io::Result<Self> {
@@ -180,7 +180,12 @@ impl LayerStore {
         names.iter().filter_map(layer_size).sum()
     }
 
-    fn size_file_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn create_temp_dir(&self, name: &str) -> io::Result<TempDir> {
+        let number = self.next_temp_number.fetch_add(1, Ordering::Relaxed);
+        TempDir::create(self.dir.join(format!("{TEMP_DIR_PREFIX}{name}-{number}")))
+    }
+
+    pub(crate) fn size_file_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}.size"))
     }
 
@@ -194,8 +199,8 @@ impl LayerStore {
         lower_layers: &[String],
     ) -> Result<UnpackedLayer, LayerUnpackError> {
         let layers_dir = Arc::new(File::open(&self.dir)?);
-        let number = self.next_temp_number.fetch_add(1, Ordering::Relaxed);
-        let dir = TempDir::create(self.dir.join(format!("{TEMP_DIR_PREFIX}{name}-{number}")))
+        let dir = self
+            .create_temp_dir(name)
             .map_err(|e| LayerUnpackError::step("create a directory for the layer", e))?;
         let job = UnpackJob {
             blob: blob.path.clone(),

@@ -1,0 +1,270 @@
+//! Downloads the backup of a volume, or one of its paths, on the node that gets the files.
+
+use std::collections::HashSet;
+use std::io::{self, BufRead};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use agent_socket::{BackupSnapshot, ProgressReporter};
+use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
+use jiff::Timestamp;
+use local_volumes::{ConfinedDirectory, StoppedVolume, VolumeRestore};
+use serde::Deserialize;
+use sys::format_size;
+
+use super::lost_files::LostFiles;
+use super::process::{ResticSession, RunMode};
+use crate::error::{AutoBackupError, Result, io_error};
+use crate::rules::download::{RestoreScope, SpaceShortage, estimate_memory_bytes};
+use crate::rules::failure::{BackupFailure, FailureCause};
+
+const BLOCK_BYTES: u64 = 4096;
+/// For the name of a file, and for its entry in the copy from which the volume is built.
+const METADATA_BYTES: u64 = 256;
+
+/// A line of `restic ls --json`.
+#[derive(Deserialize)]
+struct SavedFile {
+    path: PathBuf,
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default)]
+    size: u64,
+    inode: Option<u64>,
+    mtime: String,
+}
+
+impl SavedFile {
+    /// Returns the space that the present file uses, if that file seems unchanged. restic compares the content later.
+    fn find_unchanged(&self, present: &ConfinedDirectory) -> Option<u64> {
+        let metadata = present.read_metadata(&self.path).ok()?;
+        let has_same_time =
+            Timestamp::try_from(metadata.modified().ok()?).ok()? == self.mtime.parse().ok()?;
+        // Another name of the file would stay with the changed files, and get the later writes of the pods.
+        let is_plain = self.kind == "file" && metadata.is_file() && metadata.nlink() == 1;
+        (is_plain && has_same_time && metadata.len() == self.size).then(|| metadata.blocks() * 512)
+    }
+}
+
+#[derive(Default)]
+struct DownloadSize {
+    entries: u64,
+    /// Includes the holes of sparse files that the node does not have.
+    bytes: u64,
+    unchanged_bytes: u64,
+    /// restic stops listing at a directory that it cannot read.
+    is_incomplete: bool,
+}
+
+pub(crate) struct VolumeDownload<'a> {
+    pub restic: &'a ResticSession,
+    pub snapshot: &'a BackupSnapshot,
+    pub target: VolumeRestore,
+    pub stop_pods: &'a dyn Fn() -> Result<StoppedVolume>,
+    pub progress: &'a ProgressReporter,
+}
+
+impl VolumeDownload<'_> {
+    pub(crate) fn run(&mut self, scope: &RestoreScope) -> Result<LostFiles> {
+        if let RestoreScope::Path(path) = scope {
+            return self.restore_path(path);
+        }
+        self.download_volume(scope).inspect_err(|_| {
+            if self.target.is_in_place() {
+                self.progress
+                    .report(format!("warning: the pods wait until you repeat `{}`", self.format_command()));
+            }
+        })
+    }
+
+    fn format_command(&self) -> String {
+        format!("kube-config volume restore {} --at {}", self.target.volume.claim, self.snapshot.id)
+    }
+
+    fn download_volume(&mut self, scope: &RestoreScope) -> Result<LostFiles> {
+        if *scope != RestoreScope::IntactVolume
+            && let Some(result) = self.target.resume_import()?
+        {
+            return Ok(serde_json::from_slice(&result)?);
+        }
+        let BackupSnapshot { id, claim, .. } = self.snapshot;
+        let present = self.target.find_present_files().filter(|_| *scope != RestoreScope::IntactVolume);
+        let size = self.measure(claim, present.as_deref())?;
+        self.target.discard_earlier_download()?;
+        let shortage = self.make_room(&size, present.as_deref().filter(|_| !size.is_incomplete))?;
+        match shortage {
+            Some(space) if space.reusable > 0 && space.has_room_for(space.missing_bytes()) => {
+                make_room_blocking(
+                    &self.target.download_directory(),
+                    SpaceNeed::Known(space.missing_bytes()),
+                )?;
+                self.reuse_unchanged_files()?;
+            }
+            Some(space) if *scope == RestoreScope::OverwrittenVolume && space.fits_after_erasure() => {
+                self.verify_backup()?;
+                self.reuse_unchanged_files()?;
+                self.progress.report("Erasing the files that differ from the backup");
+                self.target.erase_changed_files()?;
+                make_room_blocking(
+                    &self.target.download_directory(),
+                    SpaceNeed::Known(space.missing_bytes()),
+                )?;
+            }
+            Some(space) if !size.is_incomplete && !self.may_fit_with_holes(&space)? => {
+                return Err(self.refuse(&space));
+            }
+            _ if self.target.is_in_place() => self.reuse_unchanged_files()?,
+            _ => {}
+        }
+        let lost = match (self.restic.restore_files(id, claim, &self.target.download_directory()), shortage) {
+            (Err(error), Some(space)) if error.cause() == FailureCause::NodeDiskFull => {
+                return Err(self.refuse(&space));
+            }
+            (result, _) => result?,
+        };
+        if *scope == RestoreScope::IntactVolume && !lost.is_empty() {
+            let detail =
+                format!("{lost}; after an upgrade of all nodes, a restore brings back the other files");
+            return Err(FailureCause::Damaged.with_detail(detail).into());
+        }
+        self.target.import_copy(&serde_json::to_vec(&lost)?)?;
+        Ok(lost)
+    }
+
+    fn restore_path(&self, path: &str) -> Result<LostFiles> {
+        let root = format!("{}/{path}", self.snapshot.claim);
+        self.target.prepare_for_path(Path::new(path))?;
+        let size = self.measure(&root, None)?;
+        if size.entries == 0 && !size.is_incomplete {
+            return Err(AutoBackupError::PathNotSaved(path.to_owned()));
+        }
+        if let Some(space) = self.make_room(&size, None)? {
+            return Err(self.refuse(&space));
+        }
+        let lost = self.restic.restore_files(&self.snapshot.id, &root, &self.target.download_directory())?;
+        // A running database would mix its open files with the restored files.
+        let stopped = self.target.has_path(Path::new(path))?.then(|| self.stop_pods()).transpose()?;
+        if let Some(kept) = self.target.install_path(Path::new(path), stopped)? {
+            self.progress
+                .report(format!("The replaced data stays in {} until you delete it", kept.display()));
+        }
+        Ok(LostFiles { paths: lost.paths.iter().map(|name| format!("{path}/{name}")).collect(), ..lost })
+    }
+
+    fn stop_pods(&self) -> Result<StoppedVolume> {
+        self.progress.report(format!("Stopping the pods of {}", self.target.volume.claim));
+        (self.stop_pods)()
+    }
+
+    fn refuse(&self, space: &SpaceShortage) -> AutoBackupError {
+        AutoBackupError::NoRoomForDownload(space.explain(&self.target.volume.claim, &self.snapshot.id))
+    }
+
+    /// Gives `read` the files at and below `root`, with paths that are relative to `root`. `read` can be called twice.
+    fn list_files(
+        &self,
+        root: &str,
+        mut read: impl FnMut(&mut dyn Iterator<Item = SavedFile>) + Send,
+    ) -> Result<Option<BackupFailure>> {
+        let root = format!("/{root}");
+        let parse = |line: String| {
+            let file: SavedFile = serde_json::from_str(&line).ok()?;
+            Some(SavedFile { path: file.path.strip_prefix(&root).ok()?.to_owned(), ..file })
+        };
+        let mut read_lines =
+            |output: &mut dyn BufRead| read(&mut output.lines().map_while(io::Result::ok).filter_map(parse));
+        let arguments = ["ls", "--no-lock", "--json", "--recursive", &self.snapshot.id, &root];
+        Ok(self.restic.execute(RunMode::Long, &arguments, Some(&mut read_lines))?.failure)
+    }
+
+    /// Fails if restic would run out of memory.
+    fn measure(&self, root: &str, present: Option<&Path>) -> Result<DownloadSize> {
+        let present =
+            present.map(ConfinedDirectory::open).transpose().map_err(io_error("open the volume"))?;
+        let (mut size, mut regular_files) = (DownloadSize::default(), 0);
+        let failure = self.list_files(root, |files| {
+            let mut inodes = HashSet::new();
+            (size, regular_files) = Default::default();
+            // The names of one file need its space only once.
+            for file in files.filter(|file| file.inode.is_none_or(|inode| inodes.insert((inode, file.size))))
+            {
+                let unchanged = present.as_ref().and_then(|present| file.find_unchanged(present));
+                let bytes =
+                    if file.kind == "dir" { BLOCK_BYTES } else { file.size.next_multiple_of(BLOCK_BYTES) };
+                size.entries += 1;
+                size.bytes = size.bytes.saturating_add(unchanged.unwrap_or(bytes) + METADATA_BYTES);
+                size.unchanged_bytes += unchanged.unwrap_or(0);
+                regular_files += u64::from(file.kind == "file");
+            }
+        })?;
+        size.is_incomplete = failure.is_some();
+        // The download finds out whether a directory is damaged. `restic ls` only crashes there.
+        if let Some(failure) =
+            failure.filter(|failure| ![FailureCause::Other, FailureCause::Damaged].contains(&failure.cause))
+        {
+            return Err(failure.into());
+        }
+        let (needed, limit) = (estimate_memory_bytes(regular_files), self.restic.memory_limit());
+        if needed > limit {
+            let (needed, limit) = (format_size(needed), format_size(limit));
+            let detail = format!(
+                "{regular_files} files need at least {needed}, and restic may use {limit}; `--path` restores fewer files at a time"
+            );
+            return Err(FailureCause::NoMemory.with_detail(detail).into());
+        }
+        Ok(size)
+    }
+
+    /// Returns `None` if the download fits without a further change to the volume.
+    fn make_room(&self, size: &DownloadSize, present: Option<&Path>) -> Result<Option<SpaceShortage>> {
+        let measure = |path: &Path| sys::measure_disk_usage(&[path.to_owned()]).bytes;
+        let (is_in_place, unchanged) =
+            (self.target.is_in_place(), present.map_or(0, |_| size.unchanged_bytes));
+        let reusable = unchanged + if is_in_place { measure(&self.target.downloaded_files()) } else { 0 };
+        let needed = if is_in_place { size.bytes.saturating_sub(reusable) } else { size.bytes };
+        match make_room_blocking(&self.target.download_directory(), SpaceNeed::Known(needed)) {
+            Err(DiskSpaceError::Full { max_free_bytes: free, reserved_bytes: reserved, .. }) => {
+                let changed = present.map_or(0, measure).saturating_sub(unchanged);
+                Ok(Some(SpaceShortage { backup: size.bytes, reusable, changed, free, reserved }))
+            }
+            result => Ok(result.map(|()| None)?),
+        }
+    }
+
+    /// A snapshot does not say which files are sparse. Its distinct blocks are a lower limit for the space.
+    fn may_fit_with_holes(&self, space: &SpaceShortage) -> Result<bool> {
+        let arguments = ["stats", "--no-lock", "--json", "--mode=raw-data", &self.snapshot.id];
+        let stats: serde_json::Value = serde_json::from_slice(&self.restic.run(RunMode::Long, &arguments)?)?;
+        let reused = if self.target.is_in_place() { space.reusable } else { 0 };
+        Ok(space.has_room_for(stats["total_uncompressed_size"].as_u64().unwrap_or(0).saturating_sub(reused)))
+    }
+
+    fn verify_backup(&self) -> Result<()> {
+        self.progress.report("Reading the whole backup before any file is erased");
+        let arguments = ["dump", "--no-lock", "--target=/dev/null", &self.snapshot.id, "/"];
+        self.restic.run(RunMode::Long, &arguments).map(drop)
+    }
+
+    /// Takes the directory from the pods, and moves its unchanged files into the download.
+    fn reuse_unchanged_files(&mut self) -> Result<()> {
+        if !self.target.is_in_place() {
+            self.progress.report(format!(
+                "The disk has no room for the volume twice, so its pods wait during the download. After an \
+                 interruption, continue with `{}`",
+                self.format_command()
+            ));
+            let stopped = self.stop_pods()?;
+            self.target.take_directory(stopped)?;
+        }
+        let download = self.target.prepare_in_place()?;
+        let Some(present) = self.target.find_present_files() else { return Ok(()) };
+        let present = ConfinedDirectory::open(&present).map_err(io_error("open the volume"))?;
+        let failure = self.list_files(&self.snapshot.claim, |files| {
+            for file in files.filter(|file| file.find_unchanged(&present).is_some()) {
+                // A file that cannot be moved is downloaded.
+                let _ = present.move_to(&file.path, &download);
+            }
+        })?;
+        failure.map_or(Ok(()), |failure| Err(failure.into()))
+    }
+}
