@@ -100,8 +100,8 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
     let nas = format!("{}:8000", lan_address(cluster));
     let _server =
         LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
-    assert!(back_up.contains("/dev/sda1"), "{back_up}");
-    let output = terminal.run(&back_up.replace("/dev/sda1", &format!("rest:http://{nas}/")));
+    assert!(back_up.contains("/dev/sda"), "{back_up}");
+    let output = terminal.run(&back_up.replace("/dev/sda", &format!("rest:http://{nas}/")));
     assert!(output.contains("RESTIC_PASSWORD="), "{output}");
     assert!(cluster.run(1, "kube-config auto-backup ls").contains("default/shopping"));
 

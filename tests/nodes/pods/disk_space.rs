@@ -122,3 +122,36 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
         list_erased_volumes(cluster).contains(&"other-disk").then_some(())
     });
 }
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn a_move_a_copy_and_a_backup_file_make_room() {
+    let cluster = &TestCluster::start("disk-space-volumes", "--nodes 2 --disk 512M");
+    cluster.run(1, "kubectl cordon node2");
+    for name in ["1-move", "2-copy", "3-file", "4-newest"] {
+        start_pod_with_volume(cluster, name, "local-path", 16);
+        cluster.run(1, &format!("kubectl delete pod,pvc {name}"));
+        cluster.api::<PersistentVolume>().wait_for_list("the volume is deleted", <[_]>::is_empty);
+    }
+    cluster.run(1, "kubectl uncordon node2 && kubectl cordon node1");
+    for name in ["moved", "copied"] {
+        start_pod_with_volume(cluster, name, "local-path", 8);
+    }
+    cluster.run(1, "kubectl uncordon node1 && kubectl delete pod moved");
+    let list_files =
+        || cluster.run(1, "find /var/lib/bramble/volumes -name '*.data' -printf '%f\n' | sort | xargs");
+
+    fill_disk(cluster, BELOW_RESERVE);
+    cluster.run(1, "kube-config volume move moved node1");
+    assert_eq!(list_files(), "2-copy.data 3-file.data 4-newest.data moved.data\n");
+
+    fill_disk(cluster, BELOW_RESERVE);
+    cluster.run(1, "kubectl annotate pvc copied bramble.io/copy-interval=1h");
+    cluster.wait_for_success(1, "kube-config volume export copied - | tar -t | grep copied.data");
+    assert_eq!(list_files(), "3-file.data 4-newest.data moved.data\n");
+
+    cluster.run(1, "kube-config backup --volumes /tmp/backup && rm -r /var/lib/bramble/volumes/pvc-*");
+    fill_disk(cluster, BELOW_RESERVE);
+    cluster.run(1, "kube-config restore --only-volumes /tmp/backup");
+    assert_eq!(list_files(), "4-newest.data moved.data\n");
+}

@@ -1,7 +1,12 @@
 //! Automatic backups with the real restic, and real servers and disks as their targets.
 
 mod faults;
+mod histories;
+mod maintenance;
+mod namespaces;
+mod node_data;
 mod servers;
+mod volumes;
 
 use serde_json::{Value, json};
 use tests::pods::apply_manifest;

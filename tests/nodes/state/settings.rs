@@ -85,6 +85,40 @@ fn one_file_sets_up_a_new_cluster_and_its_settings_survive_mistakes() {
     assert_eq!(read_page_status(cluster, &cluster.node_address(2)), "401", "without the API");
 }
 
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn node_pulls_with_the_ca_and_the_password_of_the_object() {
+    let cluster = &TestCluster::start("settings-registry", "--nodes 1");
+    let (address, directory) = (lan_address(cluster), cluster.host_directory());
+    let host = format!("{address}:5443");
+    let request = "openssl req -x509 -newkey ed25519 -nodes";
+    let create_certificates = format!(
+        "cd {} && {request} -subj /CN=ca -keyout ca.key -out ca.crt && {request} -subj /CN=registry -CA ca.crt -CAkey ca.key \
+         -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{address} -keyout tls.key -out tls.crt",
+        directory.display()
+    );
+    assert!(cluster.host_command(&create_certificates).status().unwrap().success());
+    let config = json!({"version": "0.1", "storage": {"filesystem": {"rootdirectory": "registry/data"}},
+        "http": {"addr": host, "tls": {"certificate": "tls.crt", "key": "tls.key"}},
+        "auth": {"htpasswd": {"realm": "lab", "path": "users"}}});
+    std::fs::write(directory.join("private.yml"), config.to_string()).unwrap();
+    // The password is `secret`.
+    std::fs::write(
+        directory.join("users"),
+        "bob:$2b$04$6VqT9YZGjrdgb/ZUn.dunO9K61kIe0/vfaCjx.UDvL0tST1PlhVt2\n",
+    )
+    .unwrap();
+    let _registry =
+        LanServer::start(cluster, "docker-registry serve private.yml", &format!("-k https://{host}/"));
+
+    cluster.run(1, &format!("kubectl run private --image {host}/library/busybox --restart Never -- true"));
+    cluster.wait_for_success(1, "kube-config info | grep 'registries.HOST.ca`'");
+    cluster.run(1, "kubectl -n kube-system create secret generic bob --from-literal username=bob --from-literal password=secret");
+    let ca = std::fs::read_to_string(directory.join("ca.crt")).unwrap();
+    cluster.run(1, &patch_command(&json!({"registries": {host: {"ca": ca, "secretName": "bob"}}})));
+    assert_eq!(tests::pods::wait_for_container_exit(cluster, "private"), "Completed 0");
+}
+
 fn check_refused_writes(cluster: &TestCluster) {
     assert!(
         cluster.run(1, "kubectl explain clustersettings.spec.backups.keepDaily").contains("default is 7")

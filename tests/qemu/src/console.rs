@@ -138,6 +138,7 @@ fn last_lines(text: &str) -> String {
 /// Finds the output of a command between its two marks, and its exit code after the second. The command line
 /// contains each mark in two parts, so that its echo on the console does not match.
 pub fn parse_marked_output(text: &str, number: u64) -> Option<GuestOutput> {
+    let text: String = text.split_inclusive('\n').map(remove_log_message).collect();
     let begin = format!("<begin-{number}>\n");
     let start = text.find(&begin)? + begin.len();
     let end = text[start..].find(&format!("<end-{number}:"))? + start;
@@ -145,8 +146,13 @@ pub fn parse_marked_output(text: &str, number: u64) -> Option<GuestOutput> {
     let code = rest[rest.find(':')? + 1..].split('>').next()?;
     // The end of the mark may not have arrived yet.
     rest.find('>')?;
-    let lines = text[start..end].split_inclusive('\n').filter(|line| !is_log_message(line));
-    Some(GuestOutput { text: lines.collect(), code: code.parse().ok()? })
+    Some(GuestOutput { text: text[start..end].to_owned(), code: code.parse().ok()? })
+}
+
+/// A message can interrupt a line, which then continues after the message's newline.
+fn remove_log_message(line: &str) -> &str {
+    let start = line.match_indices('[').map(|(index, _)| index).find(|index| is_log_message(&line[*index..]));
+    &line[..start.unwrap_or(line.len())]
 }
 
 /// Whether a line is a kernel or service message, as in `[   12.345678] ...`. Such lines appear on the
@@ -175,7 +181,7 @@ mod tests {
 
     #[test]
     fn log_messages_are_removed_from_the_output() {
-        let text = "<begin-7>\n[  113.609185] kube-config[288]: enabled\n[1] one\n[9.000001] x\n<end-7:0>";
+        let text = "<begin-7>[  113.609185] kube-config[288]: enabled\n\n[1] one\n[9.000001] x\n<end-7:0>";
         assert_eq!(parse_marked_output(text, 7), Some(GuestOutput { text: "[1] one\n".into(), code: 0 }));
     }
 

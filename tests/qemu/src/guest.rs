@@ -8,6 +8,7 @@ use std::process::{Child, ChildStdin, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use serde_json::Value;
 
 use crate::console::{Console, GuestOutput, parse_marked_output};
 use crate::firmware::TRYBOOT_MESSAGE;
@@ -238,6 +239,19 @@ impl Guest {
     /// Runs a command again and again until it exits with 0. Returns its output.
     pub fn wait_for_success(&mut self, command: &str, timeout: Duration) -> Result<String> {
         self.repeat_until_success(command, "succeeded", timeout, |_| true)
+    }
+
+    /// Runs a command again and again until it prints an expected JSON document. Returns that document.
+    pub fn wait_for_json(
+        &mut self,
+        command: &str,
+        timeout: Duration,
+        is_expected: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
+        let text = self.repeat_until_success(command, "printed the expected JSON", timeout, |text| {
+            serde_json::from_str(text).is_ok_and(|document| is_expected(&document))
+        })?;
+        Ok(serde_json::from_str(&text)?)
     }
 
     fn repeat_until_success(

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::Guest;
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 
 pub const MINUTE: Duration = Duration::from_secs(60);
 
@@ -88,6 +89,43 @@ pub fn check_pod_with_loaded_image(guest: &mut Guest) -> Result<()> {
 pub fn load_hello_image(guest: &mut Guest) -> Result<()> {
     guest.run_successfully(&create_hello_archive_script(), 3 * MINUTE)?;
     guest.run_successfully("kube-config load /root/hello.tar", 3 * MINUTE)?;
+    Ok(())
+}
+
+/// Creates a pod that appends a line to a file in its volume whenever it starts.
+pub fn create_pod_with_volume(guest: &mut Guest) -> Result<()> {
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", "echo started >>/data/starts; coproc read; wait"],
+        "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "notes"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "notes"}, "spec": {"containers": [container],
+            "terminationGracePeriodSeconds": 1,
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "notes"}}]}},
+    ]});
+    guest.write_file("/root/objects.json", &objects.to_string())?;
+    guest.run_successfully("kubectl create --validate=false -f /root/objects.json", 3 * MINUTE).map(drop)
+}
+
+pub fn wait_for_pod_starts(guest: &mut Guest, count: usize) -> Result<()> {
+    let result = guest.wait_for_count("cat /var/lib/bramble/volumes/*/starts | wc -l", count, 8 * MINUTE);
+    with_output_on_error(result, guest, "journalctl -b -u bramble --no-pager | tail -n 40")
+}
+
+/// Sets the time of the nightly backups to the next minute, and waits until the state and all claims are saved.
+pub fn wait_for_scheduled_backup(guest: &mut Guest) -> Result<()> {
+    let now: i64 = guest.run_successfully("date +%s", MINUTE)?.trim().parse()?;
+    guest.wait_for_success("kube-config auto-backup enable --at $(date -d 70sec +%R)", 3 * MINUTE)?;
+    // The pause leaves the guest's processor to restic, which has the lowest priority.
+    let status = guest.wait_for_json("sleep 10; kube-config auto-backup --json", 20 * MINUTE, |status| {
+        let (status, claims) = (&status["backups"], status["backups"]["claims"].as_array());
+        let mut times =
+            claims.into_iter().flatten().map(|claim| &claim["savedAt"]).chain([&status["stateSavedAt"]]);
+        let is_saved = times.all(|time| time.as_i64() > Some(now));
+        status["isRunning"] == false && (is_saved || status["problems"] != json!([]))
+    })?;
+    ensure!(status["backups"]["problems"] == json!([]), "{status}");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Moves the data of a card to an emulated USB disk and back, and restores the data from backups on such a disk.
+//! Moves the data of a card to an emulated USB disk and back.
 
 use anyhow::Result;
 use qemu::guest_checks::{MINUTE, load_hello_image, with_output_on_error};
@@ -39,33 +39,6 @@ fn x86_data_moves_to_a_usb_disk_and_back() -> Result<()> {
 
     let result = check_settings_can_be_corrected(&mut guest);
     with_output_on_error(result, &mut guest, DESCRIBE_NODE)
-}
-
-#[test]
-#[ignore = "slow: hack/test --full"]
-fn x86_new_card_restores_the_backups_on_a_usb_disk() -> Result<()> {
-    let mut guest = Guest::new("backup-disk", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
-    guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n")?;
-    let disk = guest.add_usb_disk(128 << 20)?;
-    guest.power_on()?;
-    guest.wait_for_shell()?;
-    guest.wait_for_output("kubectl get nodes", " Ready ", 4 * MINUTE)?;
-    start_writer(&mut guest)?;
-    guest.run_successfully("mkfs.ext4 -q /dev/sda && kube-config auto-backup enable /dev/sda", 6 * MINUTE)?;
-    let key = guest.run_successfully("kube-config auto-backup key | grep ^export | tr '\\n' ' '", MINUTE)?;
-    guest.power_off();
-
-    let mut new_guest = Guest::new("restore-disk", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
-    new_guest.card.write_boot_file("bramble.toml", b"hostname = \"attic\"\n")?;
-    new_guest.connect_usb_disk(&disk);
-    new_guest.power_on()?;
-    new_guest.wait_for_shell()?;
-    new_guest.wait_for_output("kube-config --json info; true", "\"none\"", 4 * MINUTE)?;
-    new_guest.run_successfully(
-        &format!("echo '{}' | kube-config auto-backup restore -", key.trim()),
-        8 * MINUTE,
-    )?;
-    new_guest.wait_for_count(COUNT_STARTS, 1, MINUTE)
 }
 
 /// Only the disk tells that the node has left its cluster, and therefore reads a changed `bramble.toml`.

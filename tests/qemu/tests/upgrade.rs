@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{
-    MINUTE, check_system_is_healthy, load_hello_image, wait_for_network, with_output_on_error,
+    MINUTE, check_system_is_healthy, create_pod_with_volume, load_hello_image, wait_for_network,
+    wait_for_pod_starts, wait_for_scheduled_backup, with_output_on_error,
 };
 use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch, X86_BOARD};
 use serde_json::json;
@@ -276,7 +277,7 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, "cat /root/upgrade.log")?;
     master.wait_for_reboot(20 * MINUTE)?;
     for guest in [&mut worker, &mut master] {
-        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 10 * MINUTE)?;
+        wait_until_slot_b_is_good(guest)?;
     }
     let log = master.run_successfully("cat /root/upgrade.log", MINUTE)?;
     assert!(log.contains("1 of 2 nodes are done") && log.contains("node1: the update is installed"), "{log}");
@@ -304,7 +305,24 @@ fn start_webhook() -> Result<(String, mpsc::Receiver<String>)> {
     Ok((url, requests))
 }
 
-/// The only voter directs the update, and has to finish it after its own reboot.
+fn wait_until_window_reaches(master: &mut Guest, node: &str) -> Result<()> {
+    // Two backups and the first check precede the update. The pause leaves the processor to them.
+    let result =
+        master.wait_for_json("sleep 10; kube-config upgrade --window --json", 30 * MINUTE, |record| {
+            record["running"]["currentNode"] == node
+        });
+    with_output_on_error(result, master, "kube-config info").map(drop)
+}
+
+fn wait_until_slot_b_is_good(guest: &mut Guest) -> Result<()> {
+    let is_good = |status: &serde_json::Value| {
+        status["slots"][1]["running"] == true && status["slots"][1]["state"] == "good"
+    };
+    guest.wait_for_json("kube-config upgrade --status --json", 10 * MINUTE, is_good).map(drop)
+}
+
+/// The only voter directs the update, and has to finish it after its own reboot. A nightly backup to the worker's disk is
+/// running when the window opens.
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
@@ -313,6 +331,7 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     let mut master =
         create_node(&switch, X86_BOARD, 1, &format!("{MASTER_ROLE}\ntimezone = \"Asia/Tokyo\""))?;
     let mut worker = create_node(&switch, X86_BOARD, 2, WORKER_ROLE)?;
+    worker.add_usb_disk(128 << 20)?;
     master.power_on()?;
     worker.power_on()?;
     master.wait_for_shell()?;
@@ -323,6 +342,8 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     simulate_older_version(&mut worker, version)?;
     simulate_older_version(&mut master, version)?;
     master.wait_for_count(COUNT_OLDER_NODES, 2, 3 * MINUTE)?;
+    worker
+        .run_successfully("mkfs.exfat -q /dev/sda && kube-config auto-backup enable /dev/sda", 15 * MINUTE)?;
     let (webhook, notifications) = start_webhook()?;
     master.run_successfully(&format!("kube-config notify --format json {webhook}"), MINUTE)?;
 
@@ -335,20 +356,24 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     assert!(output.contains("Asia/Tokyo") && output.contains("open now"), "{output}");
     master.wait_for_output("kube-config info; true", "is held back. No time server", 3 * MINUTE)?;
 
+    master.run_successfully("kube-config auto-backup enable --at $(date -d 70sec +%R)", MINUTE)?;
+    master.wait_for_json("kube-config auto-backup --json", 5 * MINUTE, |status| {
+        status["backups"]["isRunning"] == true
+    })?;
     // The guests reach no time server. systemd-timesyncd would create this file.
     master.run_successfully("install -D /dev/null /run/systemd/timesync/synchronized", MINUTE)?;
     master.run_successfully(&open_window, MINUTE)?;
-    master.wait_for_output(SHOW_WINDOW, "has reached node2", 7 * MINUTE)?;
+    wait_until_window_reaches(&mut master, "node2")?;
     with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, SHOW_WINDOW)?;
-    let result = master.wait_for_output(SHOW_WINDOW, "has reached node1", 10 * MINUTE);
-    with_output_on_error(result, &mut master, "kube-config info")?;
+    wait_until_window_reaches(&mut master, "node1")?;
     master.wait_for_reboot(10 * MINUTE)?;
-    let message = format!("Version {version} was installed on node1, node2. The cluster's state was copied");
+    let message = format!("Version {version} was installed on node1, node2. A backup was made first");
     println!("{}", master.wait_for_output(SHOW_WINDOW, &message, 10 * MINUTE)?);
     for guest in [&mut worker, &mut master] {
-        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", MINUTE)?;
+        wait_until_slot_b_is_good(guest)?;
     }
     while !notifications.recv_timeout(3 * MINUTE).context("the result was not sent")?.contains(&message) {}
+    wait_for_scheduled_backup(&mut master)?;
     master.wait_for_output("kube-config upgrade --window off", "window: off", MINUTE).map(drop)
 }
 
@@ -382,27 +407,6 @@ fn x86_rollback_keeps_the_reason_and_the_log() -> Result<()> {
     let login = guest.run_successfully("bash -lic true", MINUTE)?;
     assert!(login.contains("rollback: version ") && login.contains("the agent is not healthy"), "{login}");
     guest.run_successfully("grep -q bramble.slot=b /var/log/bramble/failed-update.log", MINUTE).map(drop)
-}
-
-/// Creates a pod that appends a line to a file in its volume whenever it starts.
-fn create_pod_with_volume(guest: &mut Guest) -> Result<()> {
-    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
-        "command": ["/bin/bash", "-c", "echo started >>/data/starts; coproc read; wait"],
-        "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
-    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "notes"},
-            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
-        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "notes"}, "spec": {"containers": [container],
-            "terminationGracePeriodSeconds": 1,
-            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "notes"}}]}},
-    ]});
-    guest.write_file("/root/objects.json", &objects.to_string())?;
-    guest.run_successfully("kubectl create --validate=false -f /root/objects.json", 3 * MINUTE).map(drop)
-}
-
-fn wait_for_pod_starts(guest: &mut Guest, count: usize) -> Result<()> {
-    let result = guest.wait_for_count("cat /var/lib/bramble/volumes/*/starts | wc -l", count, 8 * MINUTE);
-    with_output_on_error(result, guest, "journalctl -b -u bramble --no-pager | tail -n 40")
 }
 
 /// `BRAMBLE_OLD_IMAGE` is an image of `rpi-3` from an earlier release. Its agent installs the update, and its

@@ -51,6 +51,11 @@ fn check_limits(guest: &mut Guest) -> Result<()> {
     guest.wait_for_output(metrics, " 8388608", 2 * MINUTE)?;
     expect_limit(guest, 8)?;
 
+    let undelete = "kubectl delete pod/writer pvc/data && kube-config volume undelete --yes default/data && \
+        kubectl apply --validate=false -f /root/objects.json";
+    guest.run_successfully(undelete, 4 * MINUTE)?;
+    expect_limit(guest, 8)?;
+
     guest.run_successfully("sync", MINUTE)?;
     guest.power_off();
     guest.power_on()?;

@@ -49,8 +49,6 @@ fn check_backup_programs(guest: &mut Guest) -> Result<()> {
             "restic version && ssh -G nas >/dev/null && ssh-keygen -q -t ed25519 -N '' -f /run/key",
             "mkfs.vfat -I /dev/sda && mount /dev/sda /media && umount /media",
             "mkfs.ext4 -q -F /dev/sda && mount /dev/sda /media && umount /media",
-            // A card cannot format a disk with exFAT.
-            "modprobe fs-exfat",
         ],
     )
 }

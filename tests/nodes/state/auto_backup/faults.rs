@@ -107,8 +107,7 @@ fn backups_continue_after_power_cuts() {
     cluster.run(1, "mkdir /var/ssd && kube-config auto-backup restore key.txt");
     wait_for_page(cluster, "second\n");
     assert!(cluster.run(1, "kube-config auto-backup").contains(" on node2, every day"));
-    // The restored cluster cannot know that the owner of the lock is gone.
-    assert!(cluster.expect_failure(1, RUN).contains("expires after 30 minutes"));
+    cluster.run(1, RUN);
 }
 
 #[test]
@@ -152,7 +151,9 @@ fn failures_are_problems_until_a_backup_succeeds() {
     assert_eq!(list_backups(cluster, "default/site").len(), 2);
 
     cluster.run(1, &disk.in_root("truncate -s -1 $(find bramble-backups/data -type f | head -n1)"));
-    expect_problem(cluster, CHECK, "the repository is damaged");
+    cluster.run(1, &disk.in_root("touch bramble-backups/snapshots/$(printf %064d 1)"));
+    cluster.run(1, CHECK);
+    cluster.wait_for_success(2, "kube-config info | grep 'has been repaired'");
     cluster.run(1, "kube-config auto-backup disable");
     cluster.wait_for_success(1, "! kube-config info | grep -i backup");
 }
@@ -180,8 +181,16 @@ fn backup_from_the_future_makes_the_user_choose() {
 #[ignore = "slow: hack/test --full"]
 fn repository_on_the_card_is_restored_and_gets_no_new_backups() {
     let (cluster, disk, key) = &start_site("backup-card");
+    let enable_changed_key = |edit: &str| {
+        let command = format!(
+            "kube-config auto-backup key | sed 's/bramble-backups/other/;{edit}' | kube-config auto-backup enable --key -"
+        );
+        cluster.expect_failure(2, &command)
+    };
+    assert!(enable_changed_key("").contains("RESTIC_REPOSITORY differs"));
+    assert!(enable_changed_key("/checksums/d").contains("has no backups"));
     cluster.run_node_actions(2, "--kill");
-    let key = key.lines().filter(|line| !line.contains("BRAMBLE_DISK_UUID")).collect::<Vec<_>>().join("\n");
+    let key = key.lines().filter(|line| line.contains("RESTIC_")).collect::<Vec<_>>().join("\n");
     start_new_card(cluster, "node2", &key.replace("bramble-backups", "/var/copy"));
     cluster
         .run(1, &format!("unshare -m sh -c 'mount {} /tmp && cp -a /tmp/bramble-backups /var/copy'", disk.0));

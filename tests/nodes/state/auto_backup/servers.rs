@@ -34,7 +34,11 @@ fn cluster_of_one_node_returns_from_an_sftp_server() {
     );
     let enable =
         format!("kube-config auto-backup enable 'sftp:root@{}:/var/my backups'", cluster.node_address(2));
-    cluster.wait_for_success(1, &format!("{enable} 2>&1 | grep ssh-copy-id"));
+    cluster.wait_for_success(1, &format!("ssh-keyscan {}", cluster.node_address(2)));
+    for _ in 0..10 {
+        let error = cluster.expect_failure(1, &enable);
+        assert!(error.contains(&format!("bramble-backups root@{}`", cluster.node_address(2))), "{error}");
+    }
     let public_key = cluster.run(1, "cat /root/.ssh/bramble-backups.pub");
     cluster.run(2, &format!("echo '{public_key}' >/root/.ssh/authorized_keys"));
     assert_key_alone_restores(cluster, &cluster.run(1, &enable));
@@ -84,6 +88,11 @@ fn cluster_of_one_node_returns_from_an_s3_server() {
     let error = cluster.expect_failure(1, &enable("wrong"));
     assert!(error.contains("nothing was changed") && error.contains("refuses access"), "{error}");
     assert_key_alone_restores(cluster, &cluster.run(1, &enable("se/cr+et")));
+
+    // The agent signs its own request to delete a snapshot that restic cannot decrypt.
+    let file = format!("http://{address}:8888/buckets/backups/snapshots/{}", "1".repeat(64));
+    cluster.run("lan", &format!("echo damaged | curl -fsS -F file=@- {file}"));
+    assert!(cluster.run(1, "kube-config auto-backup check 2>&1").contains("has been repaired"));
 
     // Only the key continues the backups after they were turned off.
     cluster.run(1, "kube-config auto-backup disable");
