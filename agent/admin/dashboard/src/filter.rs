@@ -1,8 +1,10 @@
 //! Selects rows by namespace and text.
 
-use askama::filters::urlencode_strict;
+use problems::ClusterProblem;
+use problems::cluster_cache::ClusterCache;
+use problems::rows::{EventRow, PodRow, ServiceRow};
+use problems::text::{filtered_page_path, sanitize_name};
 
-use crate::pages::text::sanitize_name;
 use crate::web::text_access::TextAccess;
 
 /// The query of the status page. The default selects all rows, without the text that needs a sign-in.
@@ -38,6 +40,35 @@ impl RowFilter {
         !self.namespace.is_empty() || !self.text.is_empty()
     }
 
+    pub(crate) fn matches_pod(&self, pod: &PodRow) -> bool {
+        let fields = [&pod.name, &pod.status, &pod.node_name, &pod.pod_ip];
+        let fields = fields.into_iter().chain(pod.owner.as_ref().map(|owner| &owner.name));
+        self.node_name.as_ref().is_none_or(|name| *name == pod.node_name)
+            && self.matches(&pod.namespace, fields)
+    }
+
+    pub(crate) fn matches_event(&self, event: &EventRow) -> bool {
+        self.matches(&event.namespace, [&event.object, &event.type_, &event.reason, &event.message])
+    }
+
+    pub(crate) fn matches_service(&self, service: &ServiceRow) -> bool {
+        let fields = [&service.name, &service.type_, &service.cluster_ip];
+        self.matches(
+            &service.namespace,
+            fields.into_iter().chain(&service.external_ips).chain(&service.ports),
+        )
+    }
+
+    /// A problem of the whole cluster always matches. A problem is also found by the status and the node of its pods.
+    pub(crate) fn matches_problem(&self, problem: &ClusterProblem, cache: &ClusterCache) -> bool {
+        problem.key.kind.is_empty()
+            || problem.affected.iter().any(|object| {
+                let pod = cache.pods.get(&object.namespace, &object.name).filter(|_| object.kind == "Pod");
+                self.matches(&object.namespace, [&object.name])
+                    || pod.is_some_and(|pod| self.matches_pod(pod))
+            })
+    }
+
     pub(crate) fn matches<'a>(&self, namespace: &str, fields: impl IntoIterator<Item = &'a String>) -> bool {
         if !self.namespace.is_empty() && self.namespace != namespace {
             return false;
@@ -49,14 +80,4 @@ impl RowFilter {
             fields.into_iter().fold(namespace.to_owned(), |row, field| row + " " + field).to_lowercase();
         self.text.to_lowercase().split_whitespace().all(|word| row.contains(word))
     }
-}
-
-/// The path of the status page with a filter for one object.
-pub(crate) fn filtered_page_path(namespace: &str, name: &str) -> String {
-    format!("/?namespace={}&q={}", encode_url_component(namespace), encode_url_component(name))
-}
-
-pub(crate) fn encode_url_component(text: &str) -> String {
-    let Ok(encoded) = urlencode_strict(text);
-    encoded.to_string()
 }

@@ -25,18 +25,16 @@
 //! The pages work without JavaScript.
 
 mod data;
-mod diagnosis;
 mod filter;
 mod metrics;
 mod pages;
-mod problems;
-mod rows;
 mod status;
 mod web;
 
 pub use data::machines::MachineReportSource;
 pub use data::problem_finder::ProblemFinder;
-pub use data::usage::{MountedClaimUsage, NodeUsageReport, UsageSource};
+pub use data::usage::UsageSource;
+pub use problems::usage::{MountedClaimUsage, NodeUsageReport};
 
 use api_client::ApiClient;
 use cluster::raft_status::RaftStatus;

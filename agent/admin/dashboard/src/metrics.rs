@@ -109,11 +109,11 @@ mod tests {
     use super::*;
     use cluster::raft_status::RaftStatus;
 
-    use crate::data::cluster_cache::ClusterCache;
-    use crate::data::machines::MachineCache;
     use crate::filter::RowFilter;
     use api_client::watch::ObjectEvent;
     use compatibility::metrics_docs;
+    use problems::cluster_cache::ClusterCache;
+    use problems::machines::MachineCache;
     use serde_json::json;
 
     #[test]

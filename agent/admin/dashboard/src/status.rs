@@ -14,15 +14,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::raft_status::RaftStatus;
+use problems::cluster_cache::{ApiOutage, ClusterCache, RowCache};
+use problems::machines::{MachineCache, MachineSummary};
+use problems::rows::{EventRow, NodeRow, PodRow, ServiceRow};
+use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
+use problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
-use crate::data::cluster_cache::{ApiOutage, ClusterCache, RowCache};
-use crate::data::machines::{MachineCache, MachineSummary};
 use crate::filter::RowFilter;
-use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
-use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
 use deleted_volumes::{DeletedVolumeRow, collect_deleted_volumes};
@@ -194,12 +194,13 @@ impl DashboardStatus {
             cache.pods.rows().map(|pod| cache.correct_pod_status(pod)).collect();
         let all_pods: Vec<&PodRow> = all_pods.iter().map(|pod| &**pod).collect();
         let mut pods =
-            LimitedRows::cloned(all_pods.iter().copied().filter(|pod| pod.matches(filter)), MAX_ROWS);
+            LimitedRows::cloned(all_pods.iter().copied().filter(|pod| filter.matches_pod(pod)), MAX_ROWS);
         for pod in &mut pods.rows {
             pod.problem = explain_pod(pod, &warnings);
             pod.usage = machines.pod_usage(pod);
         }
-        let problems = collect_problems(cache, raft, machines, &warnings, filter);
+        let mut problems = collect_problems(cache, raft, machines, jiff::Timestamp::now());
+        problems.retain(|problem| filter.matches_problem(problem, cache));
         let raft = sanitize_raft_status(raft);
         let mut redactor = TextRedactor::new(&filter.text_access);
         let mut status = Self {
@@ -226,7 +227,7 @@ impl DashboardStatus {
             claims: LimitedRows::truncated(collect_claims(cache, machines, filter), MAX_ROWS),
             deleted_volumes: LimitedRows::truncated(collect_deleted_volumes(machines, filter), MAX_ROWS),
             devices: LimitedRows::truncated(collect_devices(cache, filter), MAX_ROWS),
-            services: LimitedRows::cloned(cache.services.rows().filter(|row| row.matches(filter)), MAX_ROWS),
+            services: LimitedRows::cloned(cache.services.rows().filter(|row| filter.matches_service(row)), MAX_ROWS),
             raft,
             events: select_events(&cache.events, filter, &mut redactor),
             phases,
@@ -309,7 +310,7 @@ fn select_events(
     let mut selected = rows.into_iter().filter_map(|row| {
         let mut row = row.clone();
         redactor.redact_event(&mut row);
-        row.matches(filter).then_some(row)
+        filter.matches_event(&row).then_some(row)
     });
     let rows: Vec<EventRow> = selected.by_ref().take(MAX_EVENTS).collect();
     LimitedRows { total: rows.len() + selected.count(), rows }

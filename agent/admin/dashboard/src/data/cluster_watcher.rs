@@ -11,27 +11,29 @@ use cluster::raft_status::RaftStatus;
 use futures::StreamExt;
 use jiff::Timestamp;
 use machine_monitor::PodUsageHistory;
+use problems::cluster_cache::{CachedRow, ClusterCache};
+use problems::machines::MachineCache;
+use problems::rows::{
+    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
+    JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
+};
+use problems::text::sanitize_text;
+use problems::{
+    ClusterProblem, collect_problems, explain_pod, explain_pod_by_node, needs_stored_volumes, newest_warnings,
+};
 use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::data::audience::{Audience, ViewerGuard};
-use crate::data::cluster_cache::{CachedRow, ClusterCache};
 use crate::data::machines::{
-    MachineCache, MachineReportSource, QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT, collect_reports,
+    MachineReportSource, QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT, collect_reports, fetch_all_machines,
+    fetch_machine, fetch_usage_reports,
 };
 use crate::data::monitoring::find_store_address;
 use crate::data::usage::UsageSource;
 use crate::filter::RowFilter;
 use crate::pages::rendered_sections::RenderedSections;
-use crate::pages::text::sanitize_text;
-use crate::problems::{
-    ClusterProblem, collect_problems, explain_pod, explain_pod_by_node, needs_stored_volumes, newest_warnings,
-};
-use crate::rows::{
-    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
-    JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
-};
 use crate::status::{DashboardStatus, LimitedRows, has_site_with_host, pod_events};
 
 /// Maximum time that a request waits for the first lists.
@@ -130,9 +132,9 @@ impl ClusterWatcher {
         let source = &*self.0.machine_reports;
         let fetch_machines = async {
             if self.raft_status().leader.as_deref() == Some(node_name) {
-                MachineCache::fetch_all_machines(source, QUICK_REPORT_TIMEOUT).await
+                fetch_all_machines(source, QUICK_REPORT_TIMEOUT).await
             } else {
-                MachineCache::fetch_machine(source, node_name).await
+                fetch_machine(source, node_name).await
             }
         };
         let (machines, ()) = tokio::join!(fetch_machines, self.wait_for_lists());
@@ -148,18 +150,18 @@ impl ClusterWatcher {
                 self.wait_for_lists().await;
             }
         };
-        let fetch_machines = MachineCache::fetch_all_machines(&*self.0.machine_reports, report_timeout);
+        let fetch_machines = fetch_all_machines(&*self.0.machine_reports, report_timeout);
         let (mut machines, ()) = tokio::join!(fetch_machines, wait_for_lists);
         let needs_usage = needs_stored_volumes(&self.0.cluster_cache.borrow(), &machines);
         if needs_usage {
-            machines.fetch_usage_reports(&*self.0.usage, report_timeout).await;
+            fetch_usage_reports(&mut machines, &*self.0.usage, report_timeout).await;
         }
         machines
     }
 
     pub(crate) fn find_problems(&self, machines: &MachineCache) -> Vec<ClusterProblem> {
         let (raft, cache) = (self.raft_status(), self.0.cluster_cache.borrow());
-        collect_problems(&cache, &raft, machines, &newest_warnings(&cache.events), &RowFilter::default())
+        collect_problems(&cache, &raft, machines, Timestamp::now())
     }
 
     /// Whether there is a leader, and all lists are current.
@@ -191,7 +193,7 @@ impl ClusterWatcher {
         let mut pods = cache.pods.rows();
         let pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?;
         let mut pod = cache.correct_pod_status(pod).into_owned();
-        pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines)
+        pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines, Timestamp::now())
             .or_else(|| explain_pod(&pod, &newest_warnings(&cache.events)));
         let events = pod_events(&cache.events, &pod);
         Ok((pod, events))

@@ -1,7 +1,6 @@
 //! Collects what the pages show, while a user views them.
 
 pub(crate) mod audience;
-pub(crate) mod cluster_cache;
 pub(crate) mod cluster_watcher;
 pub(crate) mod machines;
 pub(crate) mod monitoring;

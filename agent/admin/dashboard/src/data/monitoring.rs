@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use problems::cluster_cache::ClusterCache;
+use problems::text::encode_url_component;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::data::cluster_cache::ClusterCache;
 use crate::data::usage::UsageSource;
-use crate::filter::encode_url_component;
 use crate::pages::chart::{ChartUnit, UsageChart};
 
 const STORE_NAMESPACE: &str = "monitoring";

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use agent_socket::{ListedProblem, ProblemList};
+use problems::ClusterProblem;
 
 use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::machines::{QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT};
-use crate::problems::ClusterProblem;
 
 /// Clones share the watches of the status pages.
 #[derive(Clone)]

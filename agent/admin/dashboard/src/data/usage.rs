@@ -1,13 +1,9 @@
-//! What the pods and volumes of a node use, as the node reports it.
+//! Requests what the pods and volumes of a node use.
 
 use std::net::SocketAddr;
 
-use machine_monitor::{CurrentPodUsage, MAX_MEASURED_PODS, PodUsageHistory, PodUsageSample};
-use serde::{Deserialize, Serialize};
-use volume_rules::StoredVolume;
-
-/// The maximum number of claims, and of volumes, that are kept from one node's report.
-const MAX_VOLUMES: usize = 500;
+use machine_monitor::PodUsageHistory;
+use problems::usage::NodeUsageReport;
 
 /// Provides the usage of pods and volumes. Each method returns `None` if there is no answer, also if the node's agent
 /// is too old.
@@ -18,41 +14,4 @@ pub trait UsageSource: Send + Sync + 'static {
     -> Option<PodUsageHistory>;
     /// Sends a GET request to the store of the monitoring add-on, and returns the body of a successful response.
     async fn query_monitoring(&self, address: SocketAddr, path_and_query: &str) -> Option<Vec<u8>>;
-}
-
-/// Nodes with other versions of the agent read this report, so fields are only added.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct NodeUsageReport {
-    pub pods: Vec<CurrentPodUsage>,
-    pub mounted_claims: Vec<MountedClaimUsage>,
-    /// The local volumes and the copies on the node.
-    pub stored_volumes: Vec<StoredVolume>,
-}
-
-/// A claim that a pod on the node uses.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MountedClaimUsage {
-    pub namespace: String,
-    pub name: String,
-    pub used_bytes: u64,
-}
-
-impl NodeUsageReport {
-    /// Limits what another node has sent, and sorts the pods for `pod_usage`.
-    pub(crate) fn normalized(mut self) -> Self {
-        self.pods.truncate(MAX_MEASURED_PODS);
-        self.pods.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-        self.mounted_claims.truncate(MAX_VOLUMES);
-        self.stored_volumes.truncate(MAX_VOLUMES);
-        self
-    }
-
-    pub(crate) fn pod_usage(&self, namespace: &str, name: &str) -> Option<PodUsageSample> {
-        let index = self
-            .pods
-            .binary_search_by_key(&(namespace, name), |pod| (pod.namespace.as_str(), pod.name.as_str()));
-        Some(self.pods[index.ok()?].usage)
-    }
 }

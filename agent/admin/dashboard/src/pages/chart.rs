@@ -1,10 +1,9 @@
 //! Draws the load of a machine or pod as paths for inline SVG elements, which need neither scripts nor further requests.
 
 use machine_monitor::{PodUsageSample, UsageSample};
+use problems::text::format_millicores;
 use std::fmt::Write as _;
 use sys::format_size;
-
-use crate::pages::text::format_millicores;
 
 /// The height of all charts in the units of their paths. `charts.html` has the same number.
 const CHART_HEIGHT: u64 = 40;

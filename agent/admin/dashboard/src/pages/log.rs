@@ -1,6 +1,7 @@
 //! Reads the log of a container or an agent with the user's token.
 
-use crate::pages::text::sanitize_log;
+use problems::text::sanitize_log;
+
 use crate::web::sign_in::{TokenClient, TokenError};
 
 /// The page shows at most this much of the end, so that it stays small.

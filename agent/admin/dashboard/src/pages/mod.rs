@@ -9,4 +9,3 @@ pub(crate) mod node_page;
 pub(crate) mod pod_page;
 pub(crate) mod render;
 pub(crate) mod rendered_sections;
-pub(crate) mod text;

@@ -3,10 +3,11 @@
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use jiff::Timestamp;
+use problems::machines::MachineSummary;
+use problems::text::encode_url_component;
 
-use crate::data::machines::MachineSummary;
 use crate::data::monitoring::node_queries;
-use crate::filter::{RowFilter, encode_url_component};
+use crate::filter::RowFilter;
 use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};

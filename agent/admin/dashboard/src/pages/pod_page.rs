@@ -4,6 +4,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use jiff::Timestamp;
 use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES};
+use problems::rows::{EventRow, PodRow};
 
 use crate::data::cluster_watcher::PodLookupError;
 use crate::data::monitoring::pod_queries;
@@ -12,7 +13,6 @@ use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};
 use crate::pages::render::PodPageTemplate;
-use crate::rows::{EventRow, PodRow};
 use crate::status::private_text::TextRedactor;
 use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;

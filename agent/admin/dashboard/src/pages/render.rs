@@ -3,12 +3,12 @@
 use askama::Template;
 use cluster::raft_status::RaftStatus;
 use jiff::Timestamp;
+use problems::machines::MachineSummary;
+use problems::rows::{EventRow, NodeRow, PodRow};
 
 use crate::DashboardConfig;
-use crate::data::machines::MachineSummary;
 use crate::pages::chart_panel::ChartPanel;
 use crate::pages::log::LogContent;
-use crate::rows::{EventRow, NodeRow, PodRow};
 use crate::status::{DashboardStatus, LimitedRows};
 
 pub(crate) const STYLE_SHEET: &str = include_str!("../../assets/style.css");

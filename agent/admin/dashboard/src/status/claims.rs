@@ -1,16 +1,16 @@
 //! Joins claims with their volumes, and with what the nodes report about their data.
 
 use jiff::Timestamp;
+use problems::cluster_cache::ClusterCache;
+use problems::machines::MachineCache;
+use problems::rows::{ClaimRow, StatusStyle};
+use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use sys::format_size;
 use volume_rules::{MAX_BACKUP_AGE, StoredVolume, StoredVolumeKind, find_newest_copy};
 
-use crate::data::cluster_cache::ClusterCache;
-use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
-use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use crate::rows::{ClaimRow, StatusStyle};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

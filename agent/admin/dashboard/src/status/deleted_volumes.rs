@@ -1,12 +1,12 @@
 //! Lists the data of deleted volumes that the nodes still keep.
 
+use problems::machines::MachineCache;
+use problems::text::sanitize_name;
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use volume_rules::StoredVolume;
 
-use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
-use crate::pages::text::sanitize_name;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -1,10 +1,10 @@
 //! Lists the devices of all nodes with the pods that use them.
 
+use problems::cluster_cache::ClusterCache;
+use problems::rows::StatusStyle;
 use serde::Serialize;
 
-use crate::data::cluster_cache::ClusterCache;
 use crate::filter::RowFilter;
-use crate::rows::StatusStyle;
 
 /// So many pods of a shared device are named.
 const MAX_NAMED_PODS: usize = 5;
@@ -59,7 +59,7 @@ pub(super) fn collect_devices(cache: &ClusterCache, filter: &RowFilter) -> Vec<D
                     continue;
                 };
                 device.requested = device.requested.saturating_add(*count);
-                is_selected |= pod.matches(filter);
+                is_selected |= filter.matches_pod(pod);
                 if device.pods.len() < MAX_NAMED_PODS {
                     device.pods.push((pod.name.clone(), pod.page_path()));
                 }

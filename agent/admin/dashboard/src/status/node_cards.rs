@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use problems::machines::MachineSummary;
+use problems::rows::NodeRow;
+
 use super::DashboardStatus;
-use crate::data::machines::MachineSummary;
-use crate::rows::NodeRow;
 
 /// A node that is off has no report, and no node has an object before the API has answered.
 #[derive(Debug, Default, PartialEq)]

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use problems::ClusterProblem;
+use problems::Diagnosis;
+use problems::machines::MachineCache;
+use problems::rows::{EventRow, PodRow};
+
 use super::DashboardStatus;
-use crate::data::machines::MachineCache;
-use crate::diagnosis::Diagnosis;
-use crate::problems::ClusterProblem;
-use crate::rows::{EventRow, PodRow};
 use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;
 

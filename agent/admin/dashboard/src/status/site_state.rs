@@ -1,11 +1,10 @@
 //! Judges whether a site works, from the endpoints of its Services and the faults that the nodes report.
 
 use api_client::selector::contains_labels;
+use problems::cluster_cache::ClusterCache;
+use problems::machines::MachineCache;
+use problems::rows::StatusStyle;
 use serde::Serialize;
-
-use crate::data::cluster_cache::ClusterCache;
-use crate::data::machines::MachineCache;
-use crate::rows::StatusStyle;
 
 /// Sorted from the best state to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

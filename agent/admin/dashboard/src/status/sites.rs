@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use problems::cluster_cache::ClusterCache;
+use problems::machines::MachineCache;
+use problems::rows::{HttpListener, HttpRouteRow, IngressRow, SiteAddress, SiteHost, SiteScheme};
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME};
 use serde::Serialize;
 
 use super::site_state::{SiteBackend, SiteObject, SiteState, judge_site};
-use crate::data::cluster_cache::ClusterCache;
-use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
-use crate::rows::{HttpListener, HttpRouteRow, IngressRow, SiteAddress, SiteHost, SiteScheme};
 
 const BUILT_IN_INGRESS_CLASS: &str = "bramble";
 

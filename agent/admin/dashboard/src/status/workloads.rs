@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use problems::cluster_cache::ClusterCache;
+use problems::machines::MachineCache;
+use problems::rows::{JobProgress, JobState, PodRow, StatusStyle};
+use problems::text::filtered_page_path;
+use problems::text::{ObjectTime, format_millicores};
 use serde::Serialize;
 use sys::format_size;
 
-use crate::data::cluster_cache::ClusterCache;
-use crate::data::machines::MachineCache;
-use crate::filter::{RowFilter, filtered_page_path};
-use crate::pages::text::{ObjectTime, format_millicores};
-use crate::rows::{JobProgress, JobState, PodRow, StatusStyle};
+use crate::filter::RowFilter;
 
 /// So many workloads are always visible, and the others are folded.
 pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
@@ -142,7 +143,7 @@ pub(super) fn collect_workloads<'a>(
     }
     for pod in all_pods {
         let workload = workloads.entry(workload_key(pod, cache)).or_default();
-        workload.is_selected |= pod.matches(filter);
+        workload.is_selected |= filter.matches_pod(pod);
         workload.all_pods += 1;
         if let Some(usage) = machines.pod_usage(pod) {
             *workload.memory_bytes.get_or_insert(0) += u64::from(usage.memory_kib) << 10;

@@ -8,10 +8,10 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http::uri::Authority;
 use http::{StatusCode, header};
+use problems::rows::matches_host_pattern;
 
 use crate::ConfiguredHostNames;
 use crate::pages::handler::{HandlerState, UserToken};
-use crate::rows::matches_host_pattern;
 use crate::web::sign_in::RequiredPermission;
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.

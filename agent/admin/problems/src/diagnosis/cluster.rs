@@ -1,0 +1,47 @@
+//! Explains a cluster that has lost its leader, or would lose it with the next failure.
+
+use agent_socket::no_leader_fault;
+use cluster::raft_status::RaftStatus;
+
+use super::{Diagnosis, as_sentence};
+
+pub fn diagnose_lost_leader(raft: &RaftStatus) -> Diagnosis {
+    let explanation = "The cluster has no leader, so its API does not work. Running pods continue, but failed pods are not replaced.";
+    Diagnosis::new(explanation, as_sentence(&no_leader_fault(&raft.this_node, &raft.voters).remedy))
+}
+
+/// Returns `None` if the cluster keeps its majority after another failure. A cluster of one or two nodes has one voter
+/// by design, which is no problem either.
+pub fn diagnose_voters(voter_count: usize, silent_voters: &[&str]) -> Option<Diagnosis> {
+    let running_count = voter_count.saturating_sub(silent_voters.len());
+    let majority = voter_count / 2 + 1;
+    if voter_count <= 1 || running_count > majority {
+        return None;
+    }
+    let explanation = format!(
+        "The cluster would not survive the failure of another node: it needs {majority} voters, and {running_count} are running."
+    );
+    let start = match silent_voters {
+        [] => "Add".to_owned(),
+        names => format!("Start {}, or add", names.join(" and ")),
+    };
+    let next_step = format!(
+        "{start} a node with `kube-config enable-worker ADDRESS`. Add the new node before you delete a lost one, because a cluster of two nodes has only one voter."
+    );
+    Some(Diagnosis::new(explanation, next_step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_needs_a_spare_voter_unless_it_has_only_one() {
+        for (voter_count, silent_count, is_problem) in
+            [(1, 0, false), (2, 0, true), (3, 0, false), (3, 1, true), (5, 1, false), (5, 2, true)]
+        {
+            let diagnosis = diagnose_voters(voter_count, &["a", "b"][..silent_count]);
+            assert_eq!(diagnosis.is_some(), is_problem, "{silent_count} of {voter_count}");
+        }
+    }
+}

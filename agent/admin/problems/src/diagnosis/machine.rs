@@ -1,0 +1,237 @@
+//! Judges the sensors of a machine: what the page shows beside its name, and what needs attention.
+
+use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
+
+use super::{Diagnosis, as_sentence};
+use crate::rows::StatusStyle;
+
+pub const TIME_SERVER_CHECK: &str = "time-server";
+
+/// In degrees Celsius.
+const WARM_TEMPERATURE: f64 = 70.0;
+
+/// One property of a machine.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MachineCondition {
+    /// A few words, such as `48 °C`.
+    pub text: String,
+    pub style: StatusStyle,
+    /// Set if an administrator has to do something.
+    pub problem: Option<Diagnosis>,
+    /// Identifies the problem while its text changes. It is empty without a problem.
+    pub check: String,
+}
+
+impl MachineCondition {
+    fn good(text: impl Into<String>) -> Self {
+        Self { text: text.into(), style: StatusStyle::Healthy, problem: None, check: String::new() }
+    }
+
+    fn unknown(sensor: &str) -> Self {
+        Self {
+            text: format!("{sensor} unknown"),
+            style: StatusStyle::Inactive,
+            problem: None,
+            check: String::new(),
+        }
+    }
+
+    fn problem(check: &str, text: impl Into<String>, explanation: &str, next_step: &str) -> Self {
+        let problem = Some(Diagnosis::new(explanation, next_step));
+        Self { text: text.into(), style: StatusStyle::Problem, problem, check: check.to_owned() }
+    }
+}
+
+/// Returns what the machine's sensors say. Temperature, power and clock are always listed, also if unknown.
+pub fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition> {
+    let temperature =
+        report.temperature_celsius.map(|degrees| temperature_condition(degrees, report.is_too_hot()));
+    let voltage = report.under_voltage.map(voltage_condition);
+    let throttling = report.throttling.filter(|alarm| alarm.is_active).map(|_| MachineCondition {
+        text: "CPU slowed down".to_owned(),
+        style: StatusStyle::InProgress,
+        // The voltage and the temperature are the causes, and have explanations.
+        problem: None,
+        check: String::new(),
+    });
+    let clock = report.is_clock_synchronized.map(clock_condition);
+    let conditions = [
+        temperature.or_else(|| Some(MachineCondition::unknown("temperature"))),
+        voltage.or_else(|| Some(MachineCondition::unknown("power"))),
+        throttling,
+        clock.or_else(|| Some(MachineCondition::unknown("clock"))),
+    ];
+    let conditions = conditions.into_iter().flatten().chain(storage_conditions(&report.storage));
+    report.faults.iter().map(fault_condition).chain(conditions).collect()
+}
+
+pub fn diagnose_fault(fault: &NodeFault) -> Diagnosis {
+    Diagnosis::new(as_sentence(&fault.message), as_sentence(&fault.remedy))
+}
+
+fn fault_condition(fault: &NodeFault) -> MachineCondition {
+    let style = if fault.is_warning() { StatusStyle::InProgress } else { StatusStyle::Problem };
+    MachineCondition {
+        text: fault.name.clone(),
+        style,
+        problem: Some(diagnose_fault(fault)),
+        check: fault.name.clone(),
+    }
+}
+
+fn temperature_condition(temperature: f64, is_too_hot: bool) -> MachineCondition {
+    let text = format!("{temperature:.0} °C");
+    if is_too_hot {
+        return MachineCondition::problem(
+            "temperature",
+            text,
+            "The machine is so hot that its firmware slows down the CPU.",
+            "Add a heat sink or a fan, or leave more space around the board.",
+        );
+    }
+    let style = if temperature >= WARM_TEMPERATURE { StatusStyle::InProgress } else { StatusStyle::Healthy };
+    MachineCondition { style, ..MachineCondition::good(text) }
+}
+
+fn voltage_condition(alarm: PowerAlarm) -> MachineCondition {
+    const NEXT_STEP: &str = "Use the power supply that is made for this board and a short, thick cable. Give USB disks their own power.";
+    match alarm {
+        PowerAlarm { is_active: true, .. } => MachineCondition::problem(
+            "voltage",
+            "voltage too low",
+            "The power supply is too weak. The node can crash, and its card can lose data.",
+            NEXT_STEP,
+        ),
+        PowerAlarm { has_occurred: true, .. } => MachineCondition::problem(
+            "voltage",
+            "voltage was too low",
+            "The power supply was too weak at times since the node started.",
+            NEXT_STEP,
+        ),
+        _ => MachineCondition::good("power ok"),
+    }
+}
+
+fn clock_condition(is_synchronized: bool) -> MachineCondition {
+    if is_synchronized {
+        return MachineCondition::good("clock ok");
+    }
+    MachineCondition::problem(
+        TIME_SERVER_CHECK,
+        "clock not set",
+        "No time server sets the clock of this node, so its time can be wrong.",
+        "Allow UDP port 123 to the internet, or name a server of your network: `NTP=` in /etc/systemd/timesyncd.conf.",
+    )
+}
+
+fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
+    const REPLACE_STORAGE: &str =
+        "Save the volumes of this node, and replace its card: see \"Recover from a loss\" in the manual.";
+    let mut conditions = Vec::new();
+    if storage.is_read_only == Some(true) {
+        conditions.push(MachineCondition::problem(
+            "read-only-disk", "disk is read-only",
+            "The kernel has made the disk read-only after an error. The node can neither store data nor start pods.",
+            REPLACE_STORAGE,
+        ));
+    }
+    if let Some(count @ 1..) = storage.file_system_errors {
+        conditions.push(MachineCondition::problem(
+            "file-system-errors",
+            format!("{count} disk error{}", if count == 1 { "" } else { "s" }),
+            "The file system on the disk has errors. They are often the first sign that a card fails.",
+            REPLACE_STORAGE,
+        ));
+    }
+    if storage.is_worn_out() {
+        conditions.push(MachineCondition::problem(
+            "emmc-wear",
+            "eMMC worn out",
+            "The eMMC chip has nearly reached the end of its life time.",
+            REPLACE_STORAGE,
+        ));
+    } else if let Some(percent) = storage.used_life_percent {
+        conditions.push(MachineCondition::good(format!("eMMC {percent} % worn")));
+    }
+    conditions
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the known conditions, and whether each is a problem.
+    fn texts(report: &MachineReport) -> Vec<(String, bool)> {
+        let conditions = machine_conditions(report).into_iter();
+        let conditions = conditions.filter(|condition| condition.style != StatusStyle::Inactive);
+        conditions.map(|condition| (condition.text, condition.problem.is_some())).collect()
+    }
+
+    #[test]
+    fn machine_without_sensors_is_unknown() {
+        let expected = ["temperature", "power", "clock"].map(MachineCondition::unknown);
+        assert_eq!(machine_conditions(&MachineReport::default()), expected);
+    }
+
+    #[test]
+    fn each_sensor_has_a_condition() {
+        let alarm = |is_active, has_occurred| Some(PowerAlarm { is_active, has_occurred });
+        let storage = |storage| MachineReport { storage, ..MachineReport::default() };
+        let emmc = |percent| StorageHealth { used_life_percent: Some(percent), ..StorageHealth::default() };
+        for (report, text, is_problem) in [
+            (MachineReport { temperature_celsius: Some(48.6), ..MachineReport::default() }, "49 °C", false),
+            (MachineReport { temperature_celsius: Some(82.0), ..MachineReport::default() }, "82 °C", true),
+            (
+                MachineReport { under_voltage: alarm(false, false), ..MachineReport::default() },
+                "power ok",
+                false,
+            ),
+            (
+                MachineReport { under_voltage: alarm(true, true), ..MachineReport::default() },
+                "voltage too low",
+                true,
+            ),
+            (
+                MachineReport { under_voltage: alarm(false, true), ..MachineReport::default() },
+                "voltage was too low",
+                true,
+            ),
+            (
+                MachineReport { throttling: alarm(true, true), ..MachineReport::default() },
+                "CPU slowed down",
+                false,
+            ),
+            (
+                MachineReport { is_clock_synchronized: Some(true), ..MachineReport::default() },
+                "clock ok",
+                false,
+            ),
+            (
+                MachineReport { is_clock_synchronized: Some(false), ..MachineReport::default() },
+                "clock not set",
+                true,
+            ),
+            (storage(emmc(30)), "eMMC 30 % worn", false),
+            (storage(emmc(90)), "eMMC worn out", true),
+            (
+                storage(StorageHealth { are_spare_blocks_low: Some(true), ..StorageHealth::default() }),
+                "eMMC worn out",
+                true,
+            ),
+            (
+                storage(StorageHealth { file_system_errors: Some(1), ..StorageHealth::default() }),
+                "1 disk error",
+                true,
+            ),
+            (
+                storage(StorageHealth { is_read_only: Some(true), ..StorageHealth::default() }),
+                "disk is read-only",
+                true,
+            ),
+        ] {
+            assert_eq!(texts(&report), [(text.to_owned(), is_problem)]);
+        }
+        let report = MachineReport { throttling: alarm(false, true), ..MachineReport::default() };
+        assert!(texts(&report).is_empty(), "the CPU has its normal speed again");
+    }
+}

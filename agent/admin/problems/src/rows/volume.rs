@@ -1,0 +1,88 @@
+//! PersistentVolumes and their claims.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
+use volume_rules::{LocalVolume, TEST_RESTORE_TIME_ANNOTATION, read_backup_time};
+
+use super::{KindAvailability, TableRow};
+use crate::text::sanitize_optional_name;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct VolumeRow {
+    /// `None` unless the volume is bound.
+    pub claim: Option<ClaimRow>,
+    /// Empty unless Bramble has provisioned the volume.
+    pub node_name: String,
+    /// Empty unless the volume is copied.
+    pub copy_node_name: String,
+    backup_time: Option<Timestamp>,
+    pub test_restore_time: Option<Timestamp>,
+}
+
+impl VolumeRow {
+    pub fn backup_age_seconds(&self, now: Timestamp) -> Option<i64> {
+        self.backup_time.map(|time| now.duration_since(time).as_secs().max(0))
+    }
+}
+
+impl TableRow for VolumeRow {
+    type Object = PersistentVolume;
+
+    fn new(volume: &PersistentVolume) -> Self {
+        let is_bound = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+        let spec = volume.spec.as_ref();
+        let claim = spec.and_then(|spec| spec.claim_ref.as_ref()).filter(|_| is_bound);
+        let local = LocalVolume::parse(volume);
+        let copied = local.as_ref().filter(|local| local.copy_interval.is_some());
+        Self {
+            claim: claim.map(|claim| ClaimRow {
+                namespace: sanitize_optional_name(claim.namespace.as_deref()),
+                name: sanitize_optional_name(claim.name.as_deref()),
+                phase: "Bound".to_owned(),
+                volume_name: sanitize_optional_name(volume.metadata.name.as_deref()),
+                size_bytes: storage_bytes(spec.and_then(|spec| spec.capacity.as_ref())).unsigned_abs(),
+            }),
+            node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
+            copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
+            backup_time: read_backup_time(volume),
+            test_restore_time: volume
+                .metadata
+                .annotations
+                .as_ref()
+                .and_then(|annotations| annotations.get(TEST_RESTORE_TIME_ANNOTATION)?.parse().ok()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClaimRow {
+    pub namespace: String,
+    pub name: String,
+    pub phase: String,
+    pub volume_name: String,
+    /// The capacity of its volume, or else what it requests.
+    pub size_bytes: u64,
+}
+
+impl TableRow for ClaimRow {
+    type Object = PersistentVolumeClaim;
+    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
+
+    fn new(claim: &PersistentVolumeClaim) -> Self {
+        let status = claim.status.as_ref();
+        let phase = status.and_then(|status| status.phase.as_deref());
+        let size_bytes = match storage_bytes(status.and_then(|status| status.capacity.as_ref())) {
+            0 => requested_storage_bytes(claim),
+            capacity => capacity,
+        };
+        Self {
+            namespace: sanitize_optional_name(claim.metadata.namespace.as_deref()),
+            name: sanitize_optional_name(claim.metadata.name.as_deref()),
+            phase: sanitize_optional_name(phase.or(Some("Pending"))),
+            volume_name: sanitize_optional_name(bound_volume_name(claim)),
+            size_bytes: size_bytes.unsigned_abs(),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Lists the faults of objects that the nodes have reported.
+
+use agent_socket::ProblemKey;
+use machine_monitor::{ObjectFault, UpdateImpact};
+
+use super::ProblemSources;
+use crate::collector::{ObjectKey, ProblemCause, ProblemCollector};
+use super::objects::diagnose_ingress;
+use crate::cluster_cache::ClusterCache;
+use crate::diagnosis::Diagnosis;
+
+/// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
+pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
+    fault.kind == "Service" && fault.reason != "NoAddress"
+}
+
+/// A fault that several nodes report is listed once.
+pub(super) fn add_reported_problems(
+    problems: &mut ProblemCollector<'_>,
+    sources: &ProblemSources<'_>,
+    is_selected: fn(&ObjectFault) -> bool,
+) {
+    let faults = sources.machines.object_faults();
+    for (node_name, fault) in
+        faults.filter(|(_, fault)| is_selected(fault) && !is_diagnosed(sources.cache, fault))
+    {
+        let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
+        if let Some(cause) = find_node_cause(problems, sources.cache, fault) {
+            problems.add_named_object(cause, key);
+            continue;
+        }
+        let id = ProblemKey { is_reported: true, ..key.problem_id(&fault.reason) };
+        let diagnosis = Diagnosis::new(&fault.explanation, &fault.next_step).with_detail(&fault.detail);
+        let cause = problems.add_problem(id, key, diagnosis);
+        problems.set_update_impact(cause, update_impact_of(fault));
+        problems.add_reporting_node(cause, node_name);
+    }
+}
+
+/// Older agents do not report the impact. Their faults of nodes and claims concern certificates, copies and backups.
+fn update_impact_of(fault: &ObjectFault) -> UpdateImpact {
+    match (fault.update_impact, fault.kind.as_str()) {
+        (UpdateImpact::Unknown, "Node" | "PersistentVolumeClaim") => UpdateImpact::Blocks,
+        (UpdateImpact::Unknown, _) => UpdateImpact::BlocksIfNew,
+        (impact, _) => impact,
+    }
+}
+
+/// Whether the objects of the API show the same fault.
+fn is_diagnosed(cache: &ClusterCache, fault: &ObjectFault) -> bool {
+    let ingress = cache.ingresses.get(&fault.namespace, &fault.name).filter(|_| fault.kind == "Ingress");
+    fault.reason == "InvalidBackend"
+        && ingress.is_some_and(|ingress| diagnose_ingress(cache, ingress).is_some())
+}
+
+/// A copy fails while the node of the volume or of the copy is down. The problem of that node is the cause.
+fn find_node_cause(
+    problems: &ProblemCollector<'_>,
+    cache: &ClusterCache,
+    fault: &ObjectFault,
+) -> Option<ProblemCause> {
+    if fault.kind != "PersistentVolumeClaim" || fault.reason == "InvalidCopySettings" {
+        return None;
+    }
+    let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;
+    let nodes = [&volume.node_name, &volume.copy_node_name].into_iter();
+    nodes.filter(|name| cache.is_node_down(name)).find_map(|name| problems.cause_of(&ObjectKey::node(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_copy_of_an_older_agent_blocks_updates() {
+        let impact = |json| update_impact_of(&serde_json::from_str(json).unwrap());
+        assert_eq!(impact(r#"{"kind": "PersistentVolumeClaim"}"#), UpdateImpact::Blocks);
+        assert_eq!(impact(r#"{"kind": "Ingress"}"#), UpdateImpact::BlocksIfNew);
+        assert_eq!(impact(r#"{"kind": "Node", "updateImpact": "harmless"}"#), UpdateImpact::Harmless);
+    }
+}
