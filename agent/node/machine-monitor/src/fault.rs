@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::problem::{ProblemKind, ProblemSeverity, Remedy};
+
 /// What a fault stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,23 +35,51 @@ pub struct NodeFault {
     pub impact: FaultImpact,
     /// What has failed and why, without a full stop.
     pub message: String,
-    /// What the user can do, with commands in backticks.
-    pub remedy: String,
+    /// The steps as text, for older agents.
+    remedy: String,
+    #[serde(default, skip_serializing_if = "Remedy::is_empty")]
+    remedy_steps: Remedy,
 }
 
 impl NodeFault {
-    pub fn new(
-        name: &str,
-        impact: FaultImpact,
-        message: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
-        Self { name: name.to_owned(), impact, message: message.into(), remedy: remedy.into() }
+    /// The steps of `remedy` that name no node are meant for the node that has the fault.
+    pub fn new(kind: ProblemKind, impact: FaultImpact, message: impl Into<String>, remedy: Remedy) -> Self {
+        let name = kind.reason().to_owned();
+        Self { name, impact, message: message.into(), remedy: remedy.to_string(), remedy_steps: remedy }
     }
 
     /// Creates a fault for which only the agent's log can help.
-    pub fn with_log_remedy(name: &str, impact: FaultImpact, message: impl Into<String>) -> Self {
-        Self::new(name, impact, message, "`journalctl -u bramble` has the details")
+    pub fn with_log_remedy(kind: ProblemKind, impact: FaultImpact, message: impl Into<String>) -> Self {
+        Self::new(kind, impact, message, Remedy::new().inspect_agent_log())
+    }
+
+    /// Creates a fault with the name of a component of the agent, such as `dns`.
+    pub fn of_stopped_component(component: &str, message: impl Into<String>) -> Self {
+        let fault = Self::with_log_remedy(ProblemKind::AgentFailed, FaultImpact::Pods, message);
+        Self { name: component.to_owned(), ..fault }
+    }
+
+    #[must_use]
+    pub fn with_remedy(self, remedy: Remedy) -> Self {
+        Self { remedy: remedy.to_string(), remedy_steps: remedy, ..self }
+    }
+
+    pub fn remedy(&self) -> Remedy {
+        self.remedy_steps.or_text(&self.remedy)
+    }
+
+    pub fn severity(&self) -> ProblemSeverity {
+        match self.impact {
+            FaultImpact::Api | FaultImpact::Writes | FaultImpact::Pods => ProblemSeverity::Down,
+            FaultImpact::Starting | FaultImpact::Unknown => ProblemSeverity::AtRisk,
+            FaultImpact::Warning => {
+                ProblemKind::from_reason(&self.name).map(ProblemKind::severity).unwrap_or_default()
+            }
+        }
+    }
+
+    pub fn is(&self, kind: ProblemKind) -> bool {
+        self.name == kind.reason()
     }
 
     pub fn is_warning(&self) -> bool {
@@ -59,6 +89,6 @@ impl NodeFault {
 
 impl fmt::Display for NodeFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.message, self.remedy)
+        write!(f, "{}. {}", self.message, self.remedy())
     }
 }

@@ -15,6 +15,7 @@ mod history;
 mod metrics;
 mod object_fault;
 mod pods;
+mod problem;
 mod sensors;
 mod usage;
 
@@ -33,6 +34,10 @@ pub use object_fault::{
 };
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
+};
+pub use problem::{
+    CommandArgument, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyAction,
+    RemedyCommand, RemedyStep, as_sentence, problem_clock_speed, scale_problem_delay,
 };
 pub use sensors::{PowerAlarm, StorageHealth};
 pub use usage::ResourceAmounts;

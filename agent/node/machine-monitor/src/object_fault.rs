@@ -9,10 +9,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::problem::{ProblemKind, ProblemSeverity, Remedy, RemedyCommand, scale_problem_delay};
+
 /// The message of another program can have any length, and each report of the node contains it.
 const MAX_DETAIL_BYTES: usize = 700;
 /// Other nodes refuse a report of more than 256 KiB.
-const MAX_LISTED_FAULTS: usize = 100;
+const MAX_LISTED_FAULTS: usize = 70;
 
 /// Nodes with other versions of the agent read it, so fields are only added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,8 +28,13 @@ pub struct ObjectFault {
     pub reason: String,
     /// What has failed, in whole sentences. Users see it without signing in, so it has only names and the agent's own words.
     pub explanation: String,
-    /// What the user can do, in whole sentences with commands in backticks. Users see it without signing in.
-    pub next_step: String,
+    /// The steps as text, for older agents.
+    next_step: String,
+    #[serde(skip_serializing_if = "Remedy::is_empty")]
+    remedy_steps: Remedy,
+    /// Older agents send no severity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    severity: Option<ProblemSeverity>,
     /// Text from objects, containers or other programs. It can contain secrets, so users have to sign in to see it.
     pub detail: String,
     #[serde(default = "UpdateImpact::unknown")]
@@ -58,23 +65,63 @@ impl UpdateImpact {
 }
 
 impl ObjectFault {
-    /// Creates a fault without texts.
-    pub fn new(kind: &str, namespace: &str, name: &str, reason: &str) -> Self {
-        let [kind, namespace, name, reason] = [kind, namespace, name, reason].map(str::to_owned);
-        Self { kind, namespace, name, reason, ..Self::default() }
+    /// Creates a fault without texts. `kind` is the kind of the object.
+    pub fn new(problem: ProblemKind, kind: &str, namespace: &str, name: &str) -> Self {
+        let [kind, namespace, name, reason] = [kind, namespace, name, problem.reason()].map(str::to_owned);
+        Self { kind, namespace, name, reason, severity: Some(problem.severity()), ..Self::default() }
+    }
+
+    pub fn of_cluster(problem: ProblemKind) -> Self {
+        Self::new(problem, "", "", "")
+    }
+
+    #[must_use]
+    pub fn with_explanation(self, explanation: impl Into<String>) -> Self {
+        Self { explanation: explanation.into(), ..self }
+    }
+
+    #[must_use]
+    pub fn with_remedy(self, remedy: Remedy) -> Self {
+        Self { next_step: remedy.to_string(), remedy_steps: remedy, ..self }
+    }
+
+    #[must_use]
+    pub fn with_detail(self, detail: impl Into<String>) -> Self {
+        Self { detail: detail.into(), ..self }
+    }
+
+    #[must_use]
+    pub fn with_severity(self, severity: ProblemSeverity) -> Self {
+        Self { severity: Some(severity), ..self }
+    }
+
+    #[must_use]
+    pub fn with_update_impact(self, update_impact: UpdateImpact) -> Self {
+        Self { update_impact, ..self }
     }
 
     #[must_use]
     pub fn blocking_updates(self) -> Self {
-        Self { update_impact: UpdateImpact::Blocks, ..self }
+        self.with_update_impact(UpdateImpact::Blocks)
+    }
+
+    pub fn remedy(&self) -> Remedy {
+        self.remedy_steps.or_text(&self.next_step)
+    }
+
+    pub fn severity(&self) -> ProblemSeverity {
+        self.severity
+            .or_else(|| ProblemKind::from_reason(&self.reason).map(ProblemKind::severity))
+            .unwrap_or_default()
+    }
+
+    pub fn is(&self, problem: ProblemKind) -> bool {
+        self.reason == problem.reason()
     }
 
     /// Returns a command for the object, such as `kubectl -n shop describe ingress web`.
-    pub fn kubectl_command(&self, verb: &str, resource: &str) -> String {
-        match self.namespace.as_str() {
-            "" => format!("kubectl {verb} {resource} {}", self.name),
-            namespace => format!("kubectl -n {namespace} {verb} {resource} {}", self.name),
-        }
+    pub fn kubectl_command(&self, verb: &'static str, resource: &str) -> RemedyCommand {
+        RemedyCommand::kubectl(&self.namespace, verb).arg(resource).arg(&self.name)
     }
 
     fn identity(&self) -> [String; 4] {
@@ -121,7 +168,7 @@ impl ObjectFaultRegistry {
     /// The reporter's faults are listed after they have lasted for `delay`, so that a normal start or change raises none.
     pub fn add_reporter(&self, delay: Duration) -> ObjectFaultReporter {
         let faults = Arc::new(Mutex::new(LastingFaults::new()));
-        let listed_faults = faults.clone();
+        let (listed_faults, delay) = (faults.clone(), scale_problem_delay(delay));
         let finder = self.add_finder(move || {
             let faults = listed_faults.lock();
             let lasting = faults.values().filter(|(since, _)| since.elapsed() >= delay);
@@ -175,7 +222,7 @@ mod tests {
     use super::*;
 
     fn fault(name: &str, detail: &str) -> ObjectFault {
-        ObjectFault { detail: detail.to_owned(), ..ObjectFault::new("Ingress", "default", name, "Refused") }
+        ObjectFault::new(ProblemKind::SiteRefused, "Ingress", "default", name).with_detail(detail)
     }
 
     #[test]
@@ -195,7 +242,7 @@ mod tests {
     fn many_faults_of_one_kind_do_not_hide_another_kind() {
         let registry = ObjectFaultRegistry::default();
         let reporter = registry.add_reporter(Duration::ZERO);
-        let service = ObjectFault::new("Service", "default", "web", "NoAddress");
+        let service = ObjectFault::new(ProblemKind::NoAddress, "Service", "default", "web");
         reporter.set((0..500).map(|number| fault(&number.to_string(), "")).chain([service.clone()]));
         let faults = registry.list();
         assert!(faults.len() == MAX_LISTED_FAULTS && faults.contains(&service));
