@@ -154,7 +154,11 @@ fn deleted_dead_node_is_removed_from_voters() {
     // When the node starts again, it reports that it is no longer a member.
     cluster.run_node_actions(dead_node, "--start");
     cluster.wait_for_fault(dead_node, "membership", "the cluster removed this node");
-    cluster.run(dead_node, "kube-config disable-node --force");
-    cluster.run(dead_node, &format!("kube-config enable-worker {}", cluster.node_address(1)));
+    // Only the node itself knows this fault, so no drill can follow its remedy.
+    let faults = cluster.agent_info(dead_node).unwrap().all_faults();
+    let remedy = faults.iter().find(|fault| fault.name == "membership").unwrap().remedy();
+    for command in remedy.steps.iter().filter_map(|step| step.command()) {
+        cluster.run(dead_node, &command.to_string().replace("ADDRESS", &cluster.node_address(1)));
+    }
     cluster.wait_for_three_voters(1);
 }

@@ -170,7 +170,7 @@ fn messages_name_the_way_back_after_the_master_got_a_new_card() {
     let error = cluster.expect_failure(1, &join(2));
     assert!(error.contains("finds no leader") && error.contains("kube-config info"), "{error}");
     let info = cluster.try_run(2, "kube-config info").stdout;
-    assert!(info.contains("the only voter, node1") && info.contains("enable-master --from-copy"), "{info}");
+    assert!(info.contains("only voter, node1") && info.contains("enable-master --from-copy"), "{info}");
 
     // The new card creates a cluster of its own, as it does with `role = "master"` in bramble.toml.
     cluster.run(1, "kube-config enable-master");

@@ -1,26 +1,40 @@
 //! The faults in the agent's answer to `GET /info`.
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, PhysicalTask, ProblemKind, Remedy};
 
 use crate::AgentInfo;
 
 /// `voters` is empty if the node has no replica, and has not reached a leader since it started.
 pub fn no_leader_fault(node: &str, voters: &[String]) -> NodeFault {
-    let first_step = match voters {
-        [] => "start the other nodes. If the cards of the voters are lost".to_owned(),
+    let reach_voters = |text: &str| {
+        Remedy::new().physical(text, PhysicalTask::PowerOn).physical(
+            format!("Check the network between {node} and the other nodes."),
+            PhysicalTask::CheckNetwork,
+        )
+    };
+    let (first_steps, condition) = match voters {
+        [] => (reach_voters("Start the other nodes."), "the cards of the voters are lost"),
         [voter] if voter == node => {
-            "it is the only voter, so see its other problems. If they persist".to_owned()
+            (Remedy::new().advise("It is the only voter, so see its other problems."), "they persist")
         }
-        [voter] => format!("the only voter, {voter}, has to run. If its card is lost or was written again"),
-        _ => format!(
-            "more than half of these nodes have to run: {}. If their cards are lost",
-            voters.join(", ")
+        [voter] => (
+            reach_voters(&format!("The only voter, {voter}, has to run.")).on_node(voter),
+            "the voter's card is lost or was written again",
+        ),
+        _ => (
+            reach_voters(&format!("More than half of these nodes have to run: {}.", voters.join(", "))),
+            "the cards of the missing voters are lost",
         ),
     };
-    let remedy = format!(
-        "{first_step}, run kube-config enable-master --from-copy on a remaining node, and then join new cards to that node"
-    );
-    NodeFault::new("leader", FaultImpact::Api, format!("{node} finds no leader"), remedy)
+    // In a larger cluster, a node without a vote has only a copy that can be a day old.
+    let survivor = if voters.len() > 1 { "voter, or else on another node" } else { "node" };
+    let remedy = first_steps
+        .run(
+            format!("Only if {condition}, continue on one remaining {survivor}"),
+            "kube-config enable-master --from-copy",
+        )
+        .advise("Then join new cards to that node.");
+    NodeFault::new(ProblemKind::LeaderNotFound, FaultImpact::Api, format!("{node} finds no leader"), remedy)
 }
 
 impl AgentInfo {
@@ -34,7 +48,9 @@ impl AgentInfo {
     pub fn all_faults(&self) -> Vec<NodeFault> {
         match (&self.faults, &self.problem) {
             (Some(faults), _) => faults.clone(),
-            (None, Some(problem)) => vec![NodeFault::with_log_remedy("agent", FaultImpact::Api, problem)],
+            (None, Some(problem)) => {
+                vec![NodeFault::with_log_remedy(ProblemKind::AgentFailed, FaultImpact::Api, problem)]
+            }
             (None, None) if self.role.is_in_cluster() && self.leader.is_none() => {
                 vec![no_leader_fault(&self.node, &self.voters)]
             }

@@ -6,16 +6,11 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 
 use super::NodeAgent;
 use crate::networking::node_address::own_address;
 use crate::node::running_node::RunningNode;
-
-/// The name of the fault on a machine that cannot run containers.
-const CONTAINER_SUPPORT_CHECK: &str = "containers";
-/// The name of the fault on a machine whose data directory is on an overlay or in memory.
-const DATA_DIRECTORY_CHECK: &str = "data-directory";
 
 impl NodeAgent {
     /// Executes `kube-config info`.
@@ -75,8 +70,8 @@ impl NodeAgent {
                 Ok(None) => None,
                 Err(error) => Some(format!("{error:#}")),
             };
-            let start_fault =
-                start_error.map(|error| NodeFault::with_log_remedy("start", FaultImpact::Api, error));
+            let start_fault = start_error
+                .map(|error| NodeFault::with_log_remedy(ProblemKind::StartFailed, FaultImpact::Api, error));
             start_fault
                 .into_iter()
                 .chain(self.container_support_fault())
@@ -89,23 +84,28 @@ impl NodeAgent {
     }
 
     pub(super) fn record_machine_faults(&self, node: &RunningNode) {
-        node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, self.container_support_fault());
-        node.control_plane.faults.set(DATA_DIRECTORY_CHECK, self.data_directory_fault());
+        node.control_plane.faults.set(ProblemKind::ContainersUnsupported, self.container_support_fault());
+        node.control_plane.faults.set(ProblemKind::DataDirectory, self.data_directory_fault());
     }
 
     fn data_directory_fault(&self) -> Option<NodeFault> {
         let error = data_disk::check_file_system_type(&self.config.data_dir).err()?;
         let impact = if error.prevents_containers() { FaultImpact::Pods } else { FaultImpact::Warning };
-        Some(NodeFault::new(DATA_DIRECTORY_CHECK, impact, error.to_string(), error.remedy()))
+        Some(NodeFault::new(
+            ProblemKind::DataDirectory,
+            impact,
+            error.to_string(),
+            Remedy::new().advise(error.remedy()),
+        ))
     }
 
     fn container_support_fault(&self) -> Option<NodeFault> {
         let message = format!("{:#}", self.check_container_support().err()?);
         Some(NodeFault::new(
-            CONTAINER_SUPPORT_CHECK,
+            ProblemKind::ContainersUnsupported,
             FaultImpact::Pods,
             message,
-            "no pod can start until then",
+            Remedy::new().inspect("No pod can start until then. Check the machine", "kube-config check"),
         ))
     }
 }

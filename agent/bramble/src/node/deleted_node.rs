@@ -6,12 +6,10 @@ use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::leader::transfer::LeadershipTransfer;
 use ipnet::Ipv4Net;
 use kubelet::NodeRegistration;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use tokio::sync::{Notify, watch};
 
 use crate::networking::pod_network::NodePodNetwork;
-
-pub const NODE_DELETED_FAULT: &str = "node-deleted";
 
 pub async fn follow_node_deletion(
     mut registration: watch::Receiver<NodeRegistration>,
@@ -20,7 +18,7 @@ pub async fn follow_node_deletion(
 ) {
     while registration.changed().await.is_ok() {
         let is_deleted = *registration.borrow_and_update() == NodeRegistration::Deleted;
-        faults.set(NODE_DELETED_FAULT, is_deleted.then(node_deleted_fault));
+        faults.set(ProblemKind::NodeDeleted, is_deleted.then(node_deleted_fault));
         // The other nodes have removed their routes to this node's pod range, so it may not reach webhooks as the leader.
         if is_deleted && let Err(error) = leadership_transfer.run().await {
             tracing::warn!(%error, "cannot transfer leadership of deleted node");
@@ -45,9 +43,11 @@ pub async fn request_restart_for_new_pod_range(
 
 fn node_deleted_fault() -> NodeFault {
     NodeFault::new(
-        NODE_DELETED_FAULT,
+        ProblemKind::NodeDeleted,
         FaultImpact::Pods,
         "the Node object of this node was deleted, so it gets no pods",
-        "to take the node out of its cluster, run kube-config disable-node. To use it again, run systemctl restart bramble",
+        Remedy::new()
+            .run("To use the node again, restart its agent", "systemctl restart bramble")
+            .advise("If you want to remove the node, type `kube-config disable-node` there."),
     )
 }

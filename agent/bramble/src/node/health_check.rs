@@ -18,17 +18,15 @@ use std::time::Duration;
 
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::health::membership_loss::MembershipStatus;
-use bramble_control_plane::health::store_space::QUOTA_FAULT;
 use bramble_control_plane::peers::node_client::NodeClient;
 use cluster::raft_status::RaftStatus;
 use dashboard::MachineReportSource;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::networking::node_address::missing_address_fault;
 use crate::networking::pod_network::NodePodNetwork;
-use crate::node::deleted_node::NODE_DELETED_FAULT;
 
 /// How long the leader may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,11 +47,15 @@ impl OwnFaults {
             faults.extend(missing_address_fault(network.config().node_ip));
         } else {
             let message = "the pod network is not up yet";
-            faults.push(NodeFault::with_log_remedy("starting", FaultImpact::Starting, message));
+            faults.push(NodeFault::with_log_remedy(ProblemKind::Starting, FaultImpact::Starting, message));
         }
         if let Some(problem) = self.pod_network.policy_problem() {
             let message = format!("network policies do not protect all pods of this node: {problem}");
-            faults.push(NodeFault::with_log_remedy("network-policy", FaultImpact::Warning, message));
+            faults.push(NodeFault::with_log_remedy(
+                ProblemKind::NetworkPolicy,
+                FaultImpact::Warning,
+                message,
+            ));
         }
         faults
     }
@@ -79,7 +81,7 @@ impl NodeHealthCheck {
                 // A failed leader would never answer.
                 _ = raft_status.wait_for(|status| status.leader != leader) => {
                     let message = "the leader has just changed";
-                    vec![NodeFault::new("api", FaultImpact::Starting, message, "try again in a moment")]
+                    vec![NodeFault::new(ProblemKind::ApiUnreachable, FaultImpact::Starting, message, Remedy::new().advise("try again in a moment"))]
                 }
             },
             None => Vec::new(),
@@ -112,9 +114,10 @@ impl NodeHealthCheck {
 }
 
 /// Returns a fault of the leader if it affects the other nodes.
-fn as_cluster_fault(leader: &str, fault: NodeFault) -> Option<NodeFault> {
-    (stops_api_or_writes(&fault) || fault.name == QUOTA_FAULT)
-        .then(|| NodeFault { message: format!("on the leader {leader}, {}", fault.message), ..fault })
+fn as_cluster_fault(leader: &str, mut fault: NodeFault) -> Option<NodeFault> {
+    fault.message = format!("on the leader {leader}, {}", fault.message);
+    let remedy = fault.remedy().on_node(leader);
+    (stops_api_or_writes(&fault) || fault.is(ProblemKind::StoreQuota)).then(|| fault.with_remedy(remedy))
 }
 
 fn stops_api_or_writes(fault: &NodeFault) -> bool {
@@ -125,9 +128,11 @@ fn stops_api_or_writes(fault: &NodeFault) -> bool {
 fn add_new_faults(faults: &mut Vec<NodeFault>, new_faults: Vec<NodeFault>) {
     for fault in new_faults {
         let is_repeated = faults.iter().any(|known| known.name == fault.name && known.impact == fault.impact);
-        let is_explained = match &*fault.name {
-            api_probe::READYZ_CHECK => faults.iter().any(stops_api_or_writes),
-            api_probe::NODE_READY_CHECK => faults.iter().any(|known| known.name == NODE_DELETED_FAULT),
+        let is_explained = match ProblemKind::from_reason(&fault.name) {
+            Some(ProblemKind::ApiNotReady) => faults.iter().any(stops_api_or_writes),
+            Some(ProblemKind::OwnNodeNotReady) => {
+                faults.iter().any(|known| known.is(ProblemKind::NodeDeleted))
+            }
             _ => false,
         };
         if !is_repeated && !is_explained {
@@ -140,33 +145,36 @@ fn add_new_faults(faults: &mut Vec<NodeFault>, new_faults: Vec<NodeFault>) {
 mod tests {
     use super::*;
 
-    fn fault(name: &str, impact: FaultImpact) -> NodeFault {
-        NodeFault::new(name, impact, "it failed", "repair it")
+    fn fault(kind: ProblemKind, impact: FaultImpact) -> NodeFault {
+        NodeFault::new(kind, impact, "it failed", Remedy::new().advise("repair it"))
     }
 
     #[test]
     fn only_faults_of_the_api_and_the_store_affect_other_nodes() {
-        let message = |name, impact| as_cluster_fault("a", fault(name, impact)).map(|fault| fault.message);
-        assert_eq!(message("disk-full", FaultImpact::Writes).unwrap(), "on the leader a, it failed");
-        assert!(message(QUOTA_FAULT, FaultImpact::Warning).is_some());
-        assert_eq!(message("kubelet", FaultImpact::Pods), None);
-        assert_eq!(message("network-policy", FaultImpact::Warning), None);
+        let message = |kind, impact| as_cluster_fault("a", fault(kind, impact)).map(|fault| fault.message);
+        assert_eq!(
+            message(ProblemKind::DiskFull, FaultImpact::Writes).unwrap(),
+            "on the leader a, it failed"
+        );
+        assert!(message(ProblemKind::StoreQuota, FaultImpact::Warning).is_some());
+        assert_eq!(message(ProblemKind::PodNetwork, FaultImpact::Pods), None);
+        assert_eq!(message(ProblemKind::NetworkPolicy, FaultImpact::Warning), None);
     }
 
     #[test]
     fn deleted_node_is_not_also_reported_as_starting() {
-        let mut faults = vec![fault(NODE_DELETED_FAULT, FaultImpact::Pods)];
-        add_new_faults(&mut faults, vec![fault(api_probe::NODE_READY_CHECK, FaultImpact::Starting)]);
+        let mut faults = vec![fault(ProblemKind::NodeDeleted, FaultImpact::Pods)];
+        add_new_faults(&mut faults, vec![fault(ProblemKind::OwnNodeNotReady, FaultImpact::Starting)]);
         assert_eq!(faults.len(), 1);
     }
 
     #[test]
     fn failed_readyz_is_only_shown_without_a_known_cause() {
-        let readyz = || fault(api_probe::READYZ_CHECK, FaultImpact::Api);
-        let mut faults = vec![fault("disk-full", FaultImpact::Writes)];
-        add_new_faults(&mut faults, vec![fault("disk-full", FaultImpact::Writes), readyz()]);
+        let readyz = || fault(ProblemKind::ApiNotReady, FaultImpact::Api);
+        let mut faults = vec![fault(ProblemKind::DiskFull, FaultImpact::Writes)];
+        add_new_faults(&mut faults, vec![fault(ProblemKind::DiskFull, FaultImpact::Writes), readyz()]);
         assert_eq!(faults.len(), 1);
-        let mut faults = vec![fault("kubelet", FaultImpact::Pods)];
+        let mut faults = vec![fault(ProblemKind::PodNetwork, FaultImpact::Pods)];
         add_new_faults(&mut faults, vec![readyz()]);
         assert_eq!(faults.len(), 2);
     }

@@ -117,8 +117,7 @@ mod tests {
         let (node2, client_tls) = new_node(&authority, "node2");
         let roster = MemberRoster::new(vec![node1.clone(), node2], 0);
         let state_dir = tempfile::tempdir().unwrap();
-        let fault =
-            || NodeFault::with_log_remedy("dns", machine_monitor::FaultImpact::Pods, "it has stopped");
+        let fault = || NodeFault::of_stopped_component("dns", "it has stopped");
         let own_report = OwnMachineReport {
             monitor: MachineMonitor::new(state_dir.path()),
             list_faults: Arc::new(move || vec![fault()]),

@@ -25,7 +25,7 @@ use cluster::pki;
 use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::NodeFault;
 use store::Store;
 use sys::task_span;
 use tcp_connections::ConnectionLimiter;
@@ -203,7 +203,7 @@ impl TaskSpawner<'_> {
                 tracing::error!(component = %name, error, "component stopped unexpectedly, restarting it");
                 let reason = error.as_deref().unwrap_or("no error");
                 let message = format!("the component {name} has stopped ({reason})");
-                faults.record(NodeFault::with_log_remedy(name, FaultImpact::Pods, message));
+                faults.record(NodeFault::of_stopped_component(name, message));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 use volume_rules::BACKUP_ANNOTATION;
 
 use super::host_paths::{HostPathUse, HostPaths};
-use crate::rules::failure::BackupFailure;
+use crate::rules::failure::{BackupFailure, RUN_COMMAND};
 
 pub(crate) const INVENTORY_STORE_KEY: &str = "/bramble/backup-inventory";
 
@@ -82,35 +82,38 @@ impl NodeInventory {
 
     /// These gaps neither fail a backup nor hold back an update, because backups have worked without this data.
     pub(crate) fn list_faults(&self, saves_images: Option<bool>) -> Vec<ObjectFault> {
-        let fault = |reason, explanation: &str, next_step: &str| ObjectFault {
-            explanation: explanation.to_owned(),
-            next_step: next_step.to_owned(),
-            update_impact: UpdateImpact::Harmless,
-            ..ObjectFault::new("", "", "", reason)
+        let fault = |kind, explanation: &str| {
+            ObjectFault::of_cluster(kind)
+                .with_explanation(explanation)
+                .with_update_impact(UpdateImpact::Harmless)
         };
-        let (mut faults, retry) = (Vec::new(), "Then type `kube-config auto-backup run`.");
+        let mut faults = Vec::new();
         if !self.unsaved_paths.is_empty() {
-            let next_step = format!(
-                "`kube-config auto-backup` lists the directories. Move the data into claims. If a workload needs no \
-                 backup, annotate it with `{BACKUP_ANNOTATION}=off`. {retry}"
-            );
+            let remedy = Remedy::new()
+                .inspect("List the directories", "kube-config auto-backup")
+                .advise("Move the data into claims.")
+                .advise(format!("If a workload needs no backup, annotate it with `{BACKUP_ANNOTATION}=off`."))
+                .then_run("Then make a backup", RUN_COMMAND);
             let explanation = "Pods keep data in hostPath volumes, which backups do not include.";
-            faults.push(ObjectFault {
-                detail: self.unsaved_paths.join("; "),
-                ..fault("HostPathNotSaved", explanation, &next_step)
-            });
+            let fault = fault(ProblemKind::HostPathNotSaved, explanation).with_remedy(remedy);
+            faults.push(fault.with_detail(self.unsaved_paths.join("; ")));
         }
         if saves_images.is_none() && self.has_images() {
-            faults.push(fault(
-                "ImagesNotSaved",
-                "Backups do not include the images of the cluster's registry and of kube-config load.",
-                "If the target has room for them, type `kube-config auto-backup enable --images on`. Otherwise type \
-                 `kube-config auto-backup enable --images off`.",
-            ));
+            let explanation =
+                "Backups do not include the images of the cluster's registry and of kube-config load.";
+            let remedy = Remedy::new()
+                .run(
+                    "If the target has room, include the images",
+                    "kube-config auto-backup enable --images on",
+                )
+                .run("Otherwise leave them out", "kube-config auto-backup enable --images off");
+            faults.push(fault(ProblemKind::ImagesNotSaved, explanation).with_remedy(remedy));
         }
         if let Some((node, failure)) = self.failures.first_key_value() {
             let explanation = format!("The files and images of {node} were not backed up");
-            faults.push(failure.complete_fault(fault("NodeFilesNotSaved", &explanation, retry)));
+            faults.push(
+                failure.complete_fault(fault(ProblemKind::NodeFilesNotSaved, &explanation), RUN_COMMAND),
+            );
         }
         faults
     }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use api_client::convert_json;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand};
 use namespace_restore::{
     ClusterObjects, MARKER_NAME, NamespacePlan, NamespaceRestoreError, NamespaceWriter, PlannedHostVolume,
     PlannedVolume, RestoreMarker, SavedNamespace, VolumeSources,
@@ -80,7 +80,7 @@ impl NamespaceRestore<'_> {
             }
             bail!(
                 "{error:#}\nThe restore is unfinished, so no pod can start in {namespace}. Remove the cause. {}",
-                describe_next_steps(namespace, &state.id)
+                unfinished_restore_remedy(namespace, &state.id)
             );
         }
         let errors = writer.finish().await;
@@ -324,10 +324,11 @@ impl NamespaceRestore<'_> {
     }
 }
 
-fn describe_next_steps(namespace: &str, backup_id: &str) -> String {
-    format!(
-        "To continue the restore, type `kube-config auto-backup restore --namespace {namespace} --at {backup_id}`. To \
-         start the pods with the data that they have now, type `kubectl delete quota --namespace {namespace} {MARKER_NAME}`."
+fn unfinished_restore_remedy(namespace: &str, backup_id: &str) -> Remedy {
+    let restore = RemedyCommand::new("kube-config auto-backup restore --namespace").arg(namespace);
+    Remedy::new().run("If the restore no longer runs, continue it", restore.arg("--at").arg(backup_id)).run(
+        "If you give up the restore, start the pods with the data that they have now",
+        RemedyCommand::kubectl(namespace, "delete quota").arg(MARKER_NAME),
     )
 }
 
@@ -338,13 +339,11 @@ pub(crate) fn list_unfinished_restores(list_store: StoreLister) -> Vec<ObjectFau
     let describe = |(namespace, marker): (String, RestoreMarker)| {
         // Users of the namespace can change the marker, and the text is shown without a sign-in.
         let id: String = marker.backup_id.chars().filter(char::is_ascii_hexdigit).take(8).collect();
-        ObjectFault {
-            explanation:
-                "No pod can start, because a restore of the namespace is running or was interrupted."
-                    .to_owned(),
-            next_step: describe_next_steps(&namespace, &id),
-            ..ObjectFault::new("Namespace", "", &namespace, "RestoreUnfinished")
-        }
+        ObjectFault::new(ProblemKind::RestoreUnfinished, "Namespace", "", &namespace)
+            .with_explanation(
+                "No pod can start, because a restore of the namespace is running or was interrupted.",
+            )
+            .with_remedy(unfinished_restore_remedy(&namespace, &id))
     };
     RestoreMarker::list_blocking(&quotas).into_iter().map(describe).collect()
 }

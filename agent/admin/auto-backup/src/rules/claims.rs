@@ -11,7 +11,7 @@ use volume_rules::{
     BACKUP_ANNOTATION, BACKUP_TIME_ANNOTATION, LocalVolume, is_ephemeral_claim, read_backup_time,
 };
 
-use super::failure::FailureCause;
+use super::failure::{BackupFailure, FailureCause};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ClaimDecision {
@@ -25,7 +25,7 @@ pub(crate) enum ClaimDecision {
     },
     LeaveOut(&'static str),
     /// The user has to be told that the claim has no backup.
-    Report(FailureCause),
+    Report(BackupFailure),
 }
 
 pub(crate) struct PlannedClaim {
@@ -80,7 +80,7 @@ fn parse_annotation(object: &impl ResourceExt) -> Result<Option<bool>, FailureCa
 
 fn decide(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimDecision {
     match parse_annotation(claim) {
-        Err(cause) => return ClaimDecision::Report(cause),
+        Err(cause) => return ClaimDecision::Report(cause.with_detail("")),
         Ok(Some(false)) => return ClaimDecision::LeaveOut("the claim has opted out"),
         Ok(_) if is_ephemeral_claim(claim) => {
             return ClaimDecision::LeaveOut("the claim is deleted with its pod");
@@ -94,11 +94,13 @@ fn decide(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimDeci
         return ClaimDecision::LeaveOut("a server or a CSI driver stores the volume");
     };
     match parse_annotation(volume) {
-        Err(cause) => ClaimDecision::Report(cause),
+        Err(cause) => ClaimDecision::Report(cause.with_detail("")),
         Ok(Some(false)) => ClaimDecision::LeaveOut("the volume has opted out"),
-        Ok(_) if !is_application_path(path) => ClaimDecision::Report(FailureCause::SystemPath),
+        Ok(_) if !is_application_path(path) => {
+            ClaimDecision::Report(FailureCause::SystemPath.with_detail(""))
+        }
         Ok(Some(true)) => ClaimDecision::SaveHandMade { volume: volume.name_any(), path: path.to_owned() },
-        Ok(None) => ClaimDecision::Report(FailureCause::UnsupportedVolume),
+        Ok(None) => ClaimDecision::Report(FailureCause::UnsupportedVolume.with_detail(volume.name_any())),
     }
 }
 
@@ -113,7 +115,7 @@ mod tests {
         let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["a"]}]});
         let local = json!({"metadata": {"name": "pvc-1", "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}},
             "spec": {"local": {"path": "/mnt/ssd/v"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
-        let by_hand = json!({"spec": {"hostPath": {"path": "/srv"}}});
+        let by_hand = json!({"metadata": {"name": "pv"}, "spec": {"hostPath": {"path": "/srv"}}});
         let decide = |annotations: Value, volume: &Value| {
             decide(
                 &from_value(json!({"metadata": {"annotations": annotations}})).unwrap(),
@@ -124,11 +126,20 @@ mod tests {
             decide(json!({}), &local),
             ClaimDecision::Save { volume: "pvc-1".into(), node: "a".into() }
         );
-        assert_eq!(decide(json!({}), &by_hand), ClaimDecision::Report(FailureCause::UnsupportedVolume));
+        assert_eq!(
+            decide(json!({}), &by_hand),
+            ClaimDecision::Report(FailureCause::UnsupportedVolume.with_detail("pv"))
+        );
         let on = json!({"bramble.io/backup": "on"});
         let annotated = |path| json!({"metadata": {"name": "v", "annotations": on}, "spec": {"hostPath": {"path": path}}});
-        assert_eq!(decide(on.clone(), &by_hand), ClaimDecision::Report(FailureCause::UnsupportedVolume));
-        assert_eq!(decide(json!({}), &annotated("/etc/")), ClaimDecision::Report(FailureCause::SystemPath));
+        assert_eq!(
+            decide(on.clone(), &by_hand),
+            ClaimDecision::Report(FailureCause::UnsupportedVolume.with_detail("pv"))
+        );
+        assert_eq!(
+            decide(json!({}), &annotated("/etc/")),
+            ClaimDecision::Report(FailureCause::SystemPath.with_detail(""))
+        );
         assert_eq!(
             decide(json!({}), &annotated("/srv")),
             ClaimDecision::SaveHandMade { volume: "v".into(), path: "/srv".into() }
@@ -140,7 +151,10 @@ mod tests {
             ));
         }
         for mistake in [json!({"bramble.io/backup": "of"}), json!({"bramble.io/backups": "off"})] {
-            assert_eq!(decide(mistake, &local), ClaimDecision::Report(FailureCause::InvalidAnnotation));
+            assert_eq!(
+                decide(mistake, &local),
+                ClaimDecision::Report(FailureCause::InvalidAnnotation.with_detail(""))
+            );
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_socket::{BackupLineage, BackupSnapshot, HistoryRelation};
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
 use super::record::BackupRecord;
@@ -152,15 +152,16 @@ impl BackupHistory {
 
     /// The repository looks the same after a rehearsal as after the return of an old card, so the owner decides.
     pub(crate) fn find_fault(&self) -> Option<ObjectFault> {
-        self.has_other_writer.then(|| ObjectFault {
-            explanation: "A second copy of this cluster, such as a rehearsal or an old card, makes backups to the same \
-                          target. The backups of both copies are kept apart."
-                .to_owned(),
-            next_step: "Type `kube-config auto-backup disable` on the copy that you do not use. This problem ends with \
-                        the first backup that finds nothing new from that copy."
-                .to_owned(),
-            update_impact: UpdateImpact::Harmless,
-            ..ObjectFault::new("", "", "", "BackupTargetShared")
+        let explanation = "A second copy of this cluster, such as a rehearsal or an old card, makes backups to the same \
+                           target. The backups of both copies are kept apart.";
+        // The command is no action, because it would end the backups if it were typed on this copy.
+        let advice = "Type `kube-config auto-backup disable` on the copy that you do not use. This problem ends with \
+                      the first backup that finds nothing new from that copy.";
+        self.has_other_writer.then(|| {
+            ObjectFault::of_cluster(ProblemKind::BackupTargetShared)
+                .with_explanation(explanation)
+                .with_remedy(Remedy::new().advise(advice))
+                .with_update_impact(UpdateImpact::Harmless)
         })
     }
 }

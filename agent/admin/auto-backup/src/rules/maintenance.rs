@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
-use super::failure::FailureCause;
+use super::failure::{CHECK_COMMAND, FailureCause};
 use crate::error::Result;
 
 /// Weekly checks read all data within a quarter of a year.
@@ -79,14 +79,13 @@ impl MaintenanceRecord {
                  lack files, and no longer lists those that are lost."
             ),
         };
-        Some(ObjectFault {
-            explanation: format!("The repository of the backups was damaged, and has been repaired. {losses}"),
-            next_step: "If this happens again, replace the disk. The next `kube-config auto-backup check` that finds no \
-                        damage ends this problem."
-                .to_owned(),
-            update_impact: UpdateImpact::Harmless,
-            ..ObjectFault::new("", "", "", "BackupsRepaired")
-        })
+        let explanation =
+            format!("The repository of the backups was damaged, and has been repaired. {losses}");
+        let remedy = Remedy::new()
+            .run("Confirm the repair with another check", CHECK_COMMAND)
+            .advise("If the damage returns, replace the disk of the backups.");
+        let fault = ObjectFault::of_cluster(ProblemKind::BackupsRepaired).with_explanation(explanation);
+        Some(fault.with_remedy(remedy).with_update_impact(UpdateImpact::Harmless))
     }
 
     pub(crate) fn ensure_undamaged(&self) -> Result<()> {

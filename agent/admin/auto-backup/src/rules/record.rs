@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
 
-use super::failure::{BackupFailure, FailureCause};
+use super::failure::{BackupFailure, CHECK_COMMAND, FailureCause, RUN_COMMAND};
 use super::maintenance::{IndexCondition, MaintenanceRecord};
 
 /// The lock of a node that has lost its power has expired by then.
@@ -122,37 +122,27 @@ impl BackupRecord {
     }
 
     pub(crate) fn list_faults(&self, now: Timestamp) -> Vec<ObjectFault> {
-        let cluster_fault = |reason, explanation: &str, next_step: &str| ObjectFault {
-            explanation: explanation.to_owned(),
-            next_step: next_step.to_owned(),
-            update_impact: UpdateImpact::BlocksAfterBackup,
-            ..ObjectFault::new("", "", "", reason)
+        let cluster_fault = |kind, explanation: &str| {
+            ObjectFault::of_cluster(kind)
+                .with_explanation(explanation)
+                .with_update_impact(UpdateImpact::BlocksAfterBackup)
         };
-        let (mut faults, retry) = (Vec::new(), "Then type `kube-config auto-backup run`.");
+        let mut faults = Vec::new();
         if let Some(failure) = &self.failure {
-            faults.push(failure.complete_fault(cluster_fault(
-                "BackupFailed",
-                "The backup has failed",
-                retry,
-            )));
+            let fault = cluster_fault(ProblemKind::BackupFailed, "The backup has failed");
+            faults.push(failure.complete_fault(fault, RUN_COMMAND));
         } else if now.duration_since(self.finished_at).unsigned_abs() > MAX_BACKUP_AGE {
-            faults.push(cluster_fault(
-                "BackupOverdue",
-                &format!("No backup has ended within the last {} hours.", MAX_BACKUP_AGE.as_secs() / 3600),
-                "`kube-config auto-backup` shows whether a backup is running, and `kube-config auto-backup run` starts a backup.",
-            ));
+            let explanation =
+                format!("No backup has ended within the last {} hours.", MAX_BACKUP_AGE.as_secs() / 3600);
+            let remedy = Remedy::new()
+                .advise("Leave the cluster on, because it repeats a missed backup automatically.")
+                .inspect("See whether a backup is running", "kube-config auto-backup");
+            faults.push(cluster_fault(ProblemKind::BackupOverdue, &explanation).with_remedy(remedy));
         }
         if let Some(failure) = &self.check_failure {
-            faults.push(
-                failure.complete_fault(
-                    cluster_fault(
-                        "BackupCheckFailed",
-                        "The backups have not passed their check, or old backups could not be deleted",
-                        "`kube-config auto-backup check` repeats the check.",
-                    )
-                    .blocking_updates(),
-                ),
-            );
+            let explanation = "The backups have not passed their check, or old backups could not be deleted";
+            let fault = cluster_fault(ProblemKind::BackupCheckFailed, explanation).blocking_updates();
+            faults.push(failure.complete_fault(fault, CHECK_COMMAND));
         }
         faults.extend(self.checks.describe_repair());
         let common_cause = self.failure.as_ref().map(|failure| failure.cause);
@@ -160,13 +150,14 @@ impl BackupRecord {
             self.claim_failures.iter().filter(|(_, failure)| Some(failure.cause) != common_cause)
         {
             let (namespace, name) = claim.split_once('/').unwrap_or_default();
-            let mut fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, "BackupFailed");
-            fault.update_impact = UpdateImpact::BlocksAfterBackup;
-            let annotate = fault.kubectl_command("annotate --overwrite", "pvc");
-            fault.explanation = format!("The claim {claim} was not backed up");
-            fault.next_step =
-                format!("If the claim needs no backup, type `{annotate} {BACKUP_ANNOTATION}=off`. {retry}");
-            faults.push(failure.complete_fault(fault));
+            let fault = ObjectFault::new(ProblemKind::BackupFailed, "PersistentVolumeClaim", namespace, name)
+                .with_explanation(format!("The claim {claim} was not backed up"))
+                .with_update_impact(UpdateImpact::BlocksAfterBackup);
+            let exclude =
+                fault.kubectl_command("annotate --overwrite", "pvc").arg(format!("{BACKUP_ANNOTATION}=off"));
+            let remedy = Remedy::new()
+                .run("Only if the claim needs no backup, exclude it from the next backups", exclude);
+            faults.push(failure.complete_fault(fault.with_remedy(remedy), RUN_COMMAND));
         }
         faults
     }

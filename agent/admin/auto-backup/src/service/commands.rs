@@ -235,7 +235,7 @@ impl BackupService {
             checked_at: record.checked_at.map(Timestamp::as_second),
             problems: faults
                 .map(|fault| {
-                    format!("{} {}\n  {}", fault.explanation, fault.next_step, fault.detail).trim().to_owned()
+                    format!("{} {}\n  {}", fault.explanation, fault.remedy(), fault.detail).trim().to_owned()
                 })
                 .collect(),
         })

@@ -58,7 +58,7 @@ impl BackupService {
         record.check_failure = result.as_ref().err().map(AutoBackupError::to_failure);
         self.write_record(&record).await?;
         if let Some(fault) = record.checks.describe_repair() {
-            progress.report(format!("warning: {} {}", fault.explanation, fault.next_step));
+            progress.report(format!("warning: {} {}", fault.explanation, fault.remedy()));
         }
         result?;
         progress.report(match record.checks.is_append_only {

@@ -162,7 +162,7 @@ impl BackupService {
                     progress.report(format!("Leaving out {name}: {reason}"));
                     Ok(())
                 }
-                ClaimDecision::Report(cause) => Err(cause.into()),
+                ClaimDecision::Report(failure) => Err(failure.into()),
                 _ if !has_failed && finished_period.is_some_and(|period| period.contains(saved_at)) => Ok(()),
                 ClaimDecision::SaveHandMade { volume, path } => {
                     surveyed.save_host_volume(&name, &volume, path).await

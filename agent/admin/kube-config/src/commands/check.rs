@@ -216,8 +216,8 @@ fn check_agent(agent: &Result<AgentInfo, AgentCommandError>, is_installed: bool)
         return vec![check_agent_without_faults(agent, is_installed)];
     }
     let to_result = |fault: NodeFault| match fault.is_warning() {
-        true => CheckResult::warning(AGENT_CHECK, fault.message, fault.remedy),
-        false => CheckResult::problem(AGENT_CHECK, fault.message, fault.remedy),
+        true => CheckResult::warning(AGENT_CHECK, &fault.message, fault.remedy().to_string()),
+        false => CheckResult::problem(AGENT_CHECK, &fault.message, fault.remedy().to_string()),
     };
     faults.into_iter().map(to_result).collect()
 }

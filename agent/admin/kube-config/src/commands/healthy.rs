@@ -67,11 +67,21 @@ mod tests {
     #[test]
     fn each_fault_counts_unless_it_is_a_warning_or_excluded() {
         let faults = vec![
-            NodeFault::new("store-quota", FaultImpact::Warning, "nearly full", "delete objects"),
-            NodeFault::new("disk-full", FaultImpact::Writes, "full", "delete files"),
+            NodeFault::new(
+                ProblemKind::StoreQuota,
+                FaultImpact::Warning,
+                "nearly full",
+                Remedy::new().advise("delete objects"),
+            ),
+            NodeFault::new(
+                ProblemKind::DiskFull,
+                FaultImpact::Writes,
+                "full",
+                Remedy::new().advise("delete files"),
+            ),
         ];
         let info = AgentInfo { faults: Some(faults), ..agent_info("worker", Some("a"), None) };
-        assert_eq!(check_agent_info(&info, &[]).unwrap_err().to_string(), "full: delete files");
+        assert_eq!(check_agent_info(&info, &[]).unwrap_err().to_string(), "full. Delete files.");
         assert_eq!(check_agent_info(&info, &["disk-full".to_owned()]), Ok(()));
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster_settings::{ANONYMOUS_FIELD, KIND, OBJECT_NAME, SettingValues, describe_fields, top_level_name};
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde_json::json;
 
 use super::node_values::{
@@ -11,13 +11,21 @@ use super::node_values::{
 };
 use crate::record::SettingsRecord;
 
-const EDIT_COMMAND: &str = "`kubectl edit clustersettings cluster`";
+const CONFIG_FILE: &str = "/etc/bramble/config.toml";
+const RESTART_COMMAND: &str = "systemctl restart bramble";
 
 /// An upgrade reveals differences that have existed before, so these faults must not stop the upgrade.
-fn new_fault(node: Option<&str>, reason: &str, explanation: String, next_step: String) -> ObjectFault {
+fn new_fault(node: Option<&str>, problem: ProblemKind, explanation: String, remedy: Remedy) -> ObjectFault {
     let (kind, name) = node.map_or((KIND, OBJECT_NAME), |node| ("Node", node));
-    let fault = ObjectFault::new(kind, "", name, reason);
-    ObjectFault { explanation, next_step, update_impact: UpdateImpact::Harmless, ..fault }
+    ObjectFault::new(problem, kind, "", name)
+        .with_explanation(explanation)
+        .with_remedy(remedy.on_node(node.unwrap_or_default()))
+        .with_update_impact(UpdateImpact::Harmless)
+}
+
+fn edit_settings(instruction: &str) -> Remedy {
+    let text = format!("{instruction} with `kubectl edit clustersettings {OBJECT_NAME}`.");
+    Remedy::new().correct_object(text, KIND, "", OBJECT_NAME)
 }
 
 fn describe_file_keys<'a>(fields: impl IntoIterator<Item = &'a String>) -> String {
@@ -28,9 +36,10 @@ fn describe_file_keys<'a>(fields: impl IntoIterator<Item = &'a String>) -> Strin
 /// `subject` is a word such as `backups`.
 pub(crate) fn describe_failure(subject: &str, error: &str) -> ObjectFault {
     let explanation = format!("The settings for {subject} cannot be applied.");
-    let next_step =
-        format!("`kubectl get clustersettings` shows the cause, and {EDIT_COMMAND} changes the settings.");
-    ObjectFault { detail: error.to_owned(), ..new_fault(None, "SettingsNotApplied", explanation, next_step) }
+    let remedy = Remedy::new()
+        .inspect("See the cause", "kubectl get clustersettings")
+        .followed_by(edit_settings("Correct the settings"));
+    new_fault(None, ProblemKind::SettingsNotApplied, explanation, remedy).with_detail(error)
 }
 
 /// Why the services of a node have started without the cluster's values for a top-level field.
@@ -55,26 +64,28 @@ pub(crate) fn find_node_faults(
              otherwise the value of the file.",
             describe_file_keys(conflicts.keys())
         );
-        let next_step = format!(
-            "Remove these keys from /etc/bramble/config.toml on {node} and type `systemctl restart bramble`, or type {EDIT_COMMAND}."
-        );
-        let fault = new_fault(Some(node), "SettingsConflict", explanation, next_step);
-        faults.push(ObjectFault { detail: format!("the cluster has {}", conflicts.to_json()), ..fault });
+        let remedy = Remedy::new()
+            .correct_file(format!("Remove these keys from {CONFIG_FILE} on {node}."), CONFIG_FILE)
+            .then_run("Then restart the agent", RESTART_COMMAND)
+            .followed_by(edit_settings("If the file is right, change the cluster's settings instead"));
+        let fault = new_fault(Some(node), ProblemKind::SettingsConflict, explanation, remedy);
+        faults.push(fault.with_detail(format!("the cluster has {}", conflicts.to_json())));
     }
     let waiting = find_differing_fields(&resolve(spec, &report.file), &report.in_effect);
     let is_lasting =
         |failure: &&StartFailure| waiting.iter().any(|field| top_level_name(field) == failure.name);
     if let Some(StartFailure { name, error }) = start_failure.filter(is_lasting) {
         let explanation = format!("{node} has started without spec.{name}, which it cannot apply.");
-        let next_step = format!(
-            "`journalctl -u bramble` on {node} shows the cause. Type {EDIT_COMMAND}, and restart the agent."
-        );
-        let fault = new_fault(Some(node), "SettingsNotApplied", explanation, next_step);
-        faults.push(ObjectFault { detail: error.clone(), ..fault });
+        let remedy = Remedy::new()
+            .inspect_agent_log()
+            .followed_by(edit_settings(&format!("Correct spec.{name}")))
+            .advise("The agent tries again at its next start.");
+        let fault = new_fault(Some(node), ProblemKind::SettingsNotApplied, explanation, remedy);
+        faults.push(fault.with_detail(error));
     } else if !waiting.is_empty() {
         let explanation = format!("{node} still uses the earlier value of {}.", describe_fields(&waiting));
-        let next_step = format!("Type `systemctl restart bramble` on {node}. Its containers keep running.");
-        faults.push(new_fault(Some(node), "SettingsNeedRestart", explanation, next_step));
+        let remedy = Remedy::new().run("Restart the agent, whose containers keep running", RESTART_COMMAND);
+        faults.push(new_fault(Some(node), ProblemKind::SettingsNeedRestart, explanation, remedy));
     }
     faults
 }
@@ -87,14 +98,10 @@ pub(crate) fn find_cluster_faults(record: &SettingsRecord, nodes: &NodeAnswers) 
             "A command and the object ClusterSettings have both changed {}. The value of the object applies.",
             describe_fields(record.overruled.keys())
         );
-        let next_step = format!(
-            "Repeat the command, or type {EDIT_COMMAND}. Any change of the settings ends this problem."
-        );
-        let fault = new_fault(None, "SettingsConflict", explanation, next_step);
-        faults.push(ObjectFault {
-            detail: format!("the command has set {}", record.overruled.to_json()),
-            ..fault
-        });
+        let remedy = edit_settings("Repeat the command, or set the value")
+            .advise("Any change of the settings ends this problem.");
+        let fault = new_fault(None, ProblemKind::SettingsConflict, explanation, remedy);
+        faults.push(fault.with_detail(format!("the command has set {}", record.overruled.to_json())));
     }
     let is_closed = record.spec.get(ANONYMOUS_FIELD) == Some(&json!(false));
     for (node, answer) in nodes {
@@ -102,10 +109,8 @@ pub(crate) fn find_cluster_faults(record: &SettingsRecord, nodes: &NodeAnswers) 
             let explanation = format!(
                 "{node} shows its status page to everyone, because its agent has an earlier version."
             );
-            let next_step = format!(
-                "Upgrade {node}, or set `status_page.anonymous = false` in its /etc/bramble/config.toml and restart its agent."
-            );
-            faults.push(new_fault(Some(node), "StatusPageOpen", explanation, next_step));
+            let remedy = Remedy::new().advise(format!("Upgrade {node}.")).correct_file(format!("Until then, set `status_page.anonymous = false` in its {CONFIG_FILE}, and restart its agent."), CONFIG_FILE);
+            faults.push(new_fault(Some(node), ProblemKind::StatusPageOpen, explanation, remedy));
         }
     }
     faults
@@ -122,6 +127,6 @@ fn find_differing_files(spec: &SettingValues, nodes: &NodeAnswers) -> Option<Obj
     let fields = find_differing_fields(&first, &other);
     let explanation =
         format!("config.toml of {first_node} and of {other_node} differ in {}.", describe_file_keys(&fields));
-    let next_step = format!("Type {EDIT_COMMAND}, and set {} for all nodes.", describe_fields(&fields));
-    Some(new_fault(None, "SettingsDiffer", explanation, next_step))
+    let remedy = edit_settings(&format!("Set {} for all nodes", describe_fields(&fields)));
+    Some(new_fault(None, ProblemKind::SettingsDiffer, explanation, remedy))
 }

@@ -9,13 +9,9 @@ use axum::body::Body;
 use bramble_control_plane::peers::node_client::NodeClient;
 use http::Request;
 use k8s_openapi::api::core::v1::Node;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy, RemedyCommand};
 use tokio::time::timeout;
 
-/// The name of the fault for a `/readyz` that fails.
-pub const READYZ_CHECK: &str = "readyz";
-/// The name of the fault for a Node that is missing or not Ready.
-pub const NODE_READY_CHECK: &str = "node-ready";
 /// Conditions of a Node that keep new pods away and evict running ones.
 const PRESSURE_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
@@ -23,7 +19,7 @@ pub async fn probe_api(client: NodeClient, node_name: String, limit: Duration) -
     let probe = async { timeout(limit, send_requests(client, &node_name)).await? };
     probe.await.unwrap_or_else(|error| {
         let message = format!("the API does not answer this node ({error:#})");
-        vec![NodeFault::with_log_remedy("api", FaultImpact::Api, message)]
+        vec![NodeFault::with_log_remedy(ProblemKind::ApiUnreachable, FaultImpact::Api, message)]
     })
 }
 
@@ -31,8 +27,15 @@ async fn send_requests(client: NodeClient, node_name: &str) -> Result<Vec<NodeFa
     let request = Request::get("/readyz?exclude=pods").body(Body::empty())?;
     let status = client.send_request(request).await.map_err(|error| anyhow::anyhow!(error))?.status();
     if !status.is_success() {
-        let remedy = "`kubectl get --raw /readyz` names the check, and the log of the leader has the details";
-        return Ok(vec![NodeFault::new(READYZ_CHECK, FaultImpact::Api, "the API is not ready", remedy)]);
+        let remedy = Remedy::new()
+            .inspect("See which check fails", "kubectl get --raw /readyz")
+            .advise("The log of the leader has the details.");
+        return Ok(vec![NodeFault::new(
+            ProblemKind::ApiNotReady,
+            FaultImpact::Api,
+            "the API is not ready",
+            remedy,
+        )]);
     }
     let node = ResourceApi::<Node>::all(ApiClient::new(client)).get_opt(node_name).await?;
     Ok(condition_faults(node.as_ref()))
@@ -42,20 +45,26 @@ async fn send_requests(client: NodeClient, node_name: &str) -> Result<Vec<NodeFa
 fn condition_faults(node: Option<&Node>) -> Vec<NodeFault> {
     let Some((node, ready)) = node.and_then(|node| Some((node, node_condition(node, "Ready")?))) else {
         let message = "this node has not reported its status yet";
-        return vec![NodeFault::with_log_remedy(NODE_READY_CHECK, FaultImpact::Starting, message)];
+        return vec![NodeFault::with_log_remedy(
+            ProblemKind::OwnNodeNotReady,
+            FaultImpact::Starting,
+            message,
+        )];
     };
     let mut faults = Vec::new();
     if ready.status != "True" {
         let message = format!("this node is not Ready ({})", ready.message.as_deref().unwrap_or_default());
-        faults.push(NodeFault::with_log_remedy(NODE_READY_CHECK, FaultImpact::Pods, message));
+        faults.push(NodeFault::with_log_remedy(ProblemKind::OwnNodeNotReady, FaultImpact::Pods, message));
     }
     let has_condition = |kind: &&str| node_condition(node, kind).is_some_and(|found| found.status == "True");
     let pressure: Vec<&str> = PRESSURE_CONDITIONS.into_iter().filter(has_condition).collect();
     if !pressure.is_empty() {
         let message =
             format!("this node has {}, so it evicts pods and refuses new ones", pressure.join(" and "));
-        let remedy = "`kubectl describe node` shows what uses the resource";
-        faults.push(NodeFault::new("pressure", FaultImpact::Pods, message, remedy));
+        let describe = RemedyCommand::new("kubectl describe node")
+            .arg(node.metadata.name.as_deref().unwrap_or_default());
+        let remedy = Remedy::new().inspect("See what uses the resource", describe);
+        faults.push(NodeFault::new(ProblemKind::OwnNodePressure, FaultImpact::Pods, message, remedy));
     }
     faults
 }

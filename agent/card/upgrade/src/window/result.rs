@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
+
+const SHOW_WINDOW_COMMAND: &str = "kube-config upgrade --window";
 
 /// What was saved before an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,46 +54,36 @@ pub struct UpdateResult {
 impl UpdateResult {
     /// Returns the entry for the list of problems, or `None` after a success.
     pub fn to_fault(&self) -> Option<ObjectFault> {
-        let (reason, next_step) = match self.outcome {
+        let (kind, advice) = match self.outcome {
             UpdateOutcome::Installed => return None,
-            UpdateOutcome::HeldBack => (
-                "UpdateHeldBack",
-                "`kube-config upgrade --window` shows the cause. After you have removed the cause, wait for the next \
-                 window, or run `kube-config upgrade --cluster`.",
-            ),
-            UpdateOutcome::Failed => (
-                "UpdateFailed",
-                "`kube-config upgrade --window` shows the error. The update is tried again in the next window, or \
-                 now with `kube-config upgrade --cluster`.",
-            ),
+            UpdateOutcome::HeldBack => {
+                (ProblemKind::UpdateHeldBack, "Remove the cause. The update then runs in the next window.")
+            }
+            UpdateOutcome::Failed => {
+                (ProblemKind::UpdateFailed, "The update is tried again in the next window.")
+            }
             UpdateOutcome::RolledBack => (
-                "UpdateRolledBack",
-                "`kube-config upgrade --status` on that node shows the reason. Wait for the next release, or try \
-                 again with `kube-config upgrade --cluster`.",
+                ProblemKind::UpdateRolledBack,
+                "`kube-config upgrade --status` on that node shows the reason. Wait for the next release.",
             ),
         };
-        Some(ObjectFault {
-            reason: reason.to_owned(),
-            explanation: self.message.clone(),
-            next_step: next_step.to_owned(),
-            detail: self.detail.clone(),
-            update_impact: UpdateImpact::Harmless,
-            ..ObjectFault::default()
-        })
+        let remedy = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND).advise(advice);
+        Some(new_fault(kind, &self.message, remedy).with_detail(&self.detail))
     }
 }
 
 /// Returns the problem of a leader whose steps fail with the error `detail`.
 pub fn failing_window_fault(detail: String) -> ObjectFault {
-    ObjectFault {
-        reason: "UpdateWindowFailing".to_owned(),
-        explanation: "Automatic updates do not work, because the leader cannot read or store their state."
-            .to_owned(),
-        next_step:
-            "Run `kube-config upgrade --window`, and read the leader's log with `journalctl -u bramble`."
-                .to_owned(),
-        detail,
-        update_impact: UpdateImpact::Harmless,
-        ..ObjectFault::default()
-    }
+    let explanation = "Automatic updates do not work, because the leader cannot read or store their state.";
+    let remedy = Remedy::new()
+        .inspect("See their state", SHOW_WINDOW_COMMAND)
+        .inspect("Read the log on the leader", "journalctl -u bramble");
+    new_fault(ProblemKind::UpdateWindowFailing, explanation, remedy).with_detail(detail)
+}
+
+fn new_fault(kind: ProblemKind, explanation: &str, remedy: Remedy) -> ObjectFault {
+    ObjectFault::of_cluster(kind)
+        .with_explanation(explanation)
+        .with_remedy(remedy)
+        .with_update_impact(UpdateImpact::Harmless)
 }

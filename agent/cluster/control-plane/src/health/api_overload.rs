@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 
 use crate::health::fault_registry::FaultRegistry;
 
-const OVERLOAD_FAULT: &str = "api-overload";
 /// How long the fault stays after the last refusal, so that an administrator sees a client that retries rarely.
 const FAULT_DURATION: Duration = Duration::from_secs(300);
 
@@ -21,12 +20,12 @@ pub async fn record_api_overload(mut refusals: watch::Receiver<String>, faults: 
                     return;
                 }
                 let message = format!("the API refuses requests because {}", *refusals.borrow_and_update());
-                let remedy = "stop or repair this client, or let it send fewer requests at once";
-                faults.record(NodeFault::new(OVERLOAD_FAULT, FaultImpact::Warning, message, remedy));
+                let remedy = Remedy::new().advise("Stop or repair this client, or let it send fewer requests at once.");
+                faults.record(NodeFault::new(ProblemKind::ApiOverload, FaultImpact::Warning, message, remedy));
                 has_fault = true;
             }
             () = tokio::time::sleep(FAULT_DURATION), if has_fault => {
-                faults.clear(OVERLOAD_FAULT);
+                faults.clear(ProblemKind::ApiOverload);
                 has_fault = false;
             }
         }

@@ -32,7 +32,8 @@ impl FaultRegistry {
     }
 
     /// Removes the fault with this name, if there is one.
-    pub fn clear(&self, name: &str) {
+    pub fn clear(&self, name: impl AsRef<str>) {
+        let name = name.as_ref();
         self.node_faults.send_if_modified(|faults| {
             let position = faults.iter().position(|fault| fault.name == name);
             let Some(fault) = position.map(|position| faults.remove(position)) else { return false };
@@ -44,7 +45,7 @@ impl FaultRegistry {
     }
 
     /// Records the result of the check with this name.
-    pub fn set(&self, name: &str, fault: Option<NodeFault>) {
+    pub fn set(&self, name: impl AsRef<str>, fault: Option<NodeFault>) {
         match fault {
             Some(fault) => self.record(fault),
             None => self.clear(name),
@@ -58,21 +59,27 @@ impl FaultRegistry {
 
 #[cfg(test)]
 mod tests {
+    use machine_monitor::{ProblemKind, Remedy};
+
     use super::*;
 
     #[test]
     fn each_check_has_at_most_one_fault() {
         let registry = FaultRegistry::default();
         let mut faults = registry.subscribe();
-        let fault = |name, message| NodeFault::new(name, FaultImpact::Writes, message, "wait");
-        registry.record(fault("disk", "full"));
-        registry.record(fault("quota", "exceeded"));
-        registry.record(fault("disk", "read-only"));
-        assert_eq!(*faults.borrow_and_update(), [fault("disk", "read-only"), fault("quota", "exceeded")]);
-        registry.record(fault("disk", "read-only"));
+        let fault =
+            |kind, message| NodeFault::new(kind, FaultImpact::Writes, message, Remedy::new().advise("wait"));
+        registry.record(fault(ProblemKind::DiskFull, "full"));
+        registry.record(fault(ProblemKind::StoreQuota, "exceeded"));
+        registry.record(fault(ProblemKind::DiskFull, "read-only"));
+        assert_eq!(
+            *faults.borrow_and_update(),
+            [fault(ProblemKind::DiskFull, "read-only"), fault(ProblemKind::StoreQuota, "exceeded")]
+        );
+        registry.record(fault(ProblemKind::DiskFull, "read-only"));
         registry.clear("keys");
         assert!(!faults.has_changed().unwrap());
-        registry.set("disk", None);
-        assert_eq!(*faults.borrow(), [fault("quota", "exceeded")]);
+        registry.set(ProblemKind::DiskFull, None);
+        assert_eq!(*faults.borrow(), [fault(ProblemKind::StoreQuota, "exceeded")]);
     }
 }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 
 use crate::health::fault_registry::FaultRegistry;
 use crate::state::node_files::NodeFiles;
 
-const FAULT_NAME: &str = "node-files";
 /// A check only reads a few kilobytes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -17,9 +16,14 @@ pub async fn keep_files_intact(files: NodeFiles, faults: FaultRegistry) {
         let first_error = sys::run_blocking(move || files.repair()).await.into_iter().next();
         // A damaged file is only a warning, because the running node has everything that it needs in memory.
         let fault = first_error.map(|error| {
-            NodeFault::new(FAULT_NAME, FaultImpact::Warning, format!("{:#}", error.cause), error.remedy)
+            NodeFault::new(
+                ProblemKind::NodeFilesDamaged,
+                FaultImpact::Warning,
+                format!("{:#}", error.cause),
+                Remedy::new().advise(error.remedy),
+            )
         });
-        faults.set(FAULT_NAME, fault);
+        faults.set(ProblemKind::NodeFilesDamaged, fault);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,8 +23,16 @@ impl From<MembershipLoss> for NodeFault {
                 "the cluster was restored from a backup that does not contain this node"
             }
         };
-        let remedy = "to join again, run kube-config disable-node --force, which keeps the volumes, and then kube-config enable-worker ADDRESS with the address of another node";
-        Self::new("membership", FaultImpact::Api, message, remedy)
+        let remedy = Remedy::new()
+            .run(
+                "To join again, first leave the cluster, which keeps the volumes",
+                "kube-config disable-node --force",
+            )
+            .then_run(
+                "Then join with the address of another node",
+                RemedyCommand::new("kube-config enable-worker").input(OwnerInput::NodeAddress),
+            );
+        Self::new(ProblemKind::MembershipLost, FaultImpact::Api, message, remedy)
     }
 }
 

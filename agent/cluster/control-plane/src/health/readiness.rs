@@ -43,16 +43,28 @@ fn failed_check(fault: &NodeFault, is_only_node: bool) -> Option<ReadinessCheck>
 
 #[cfg(test)]
 mod tests {
+    use machine_monitor::{ProblemKind, Remedy};
+
     use super::*;
 
     #[test]
     fn checks_fail_while_their_fault_exists() {
         let registry = FaultRegistry::default();
         let readiness = api_readiness(&registry, MemberRoster::new(Vec::new(), 0), Arc::default()).0;
-        registry.record(NodeFault::new("quota", FaultImpact::Warning, "nearly full", "delete objects"));
+        registry.record(NodeFault::new(
+            ProblemKind::StoreQuota,
+            FaultImpact::Warning,
+            "nearly full",
+            Remedy::new().advise("delete objects"),
+        ));
         assert_eq!(readiness(ReadinessCheck::Store), None);
-        registry.record(NodeFault::new("quota", FaultImpact::Writes, "full", "delete objects"));
-        assert_eq!(readiness(ReadinessCheck::Store).unwrap(), "full: delete objects");
+        registry.record(NodeFault::new(
+            ProblemKind::StoreQuota,
+            FaultImpact::Writes,
+            "full",
+            Remedy::new().advise("delete objects"),
+        ));
+        assert_eq!(readiness(ReadinessCheck::Store).unwrap(), "full. Delete objects.");
         assert_eq!(readiness(ReadinessCheck::Agent), None);
     }
 
@@ -68,14 +80,18 @@ mod tests {
 
     #[test]
     fn pods_of_the_leader_count_only_without_other_nodes() {
-        let fault = NodeFault::with_log_remedy("kubelet", FaultImpact::Pods, "it has stopped");
+        let fault = NodeFault::of_stopped_component("kubelet", "it has stopped");
         assert_eq!(failed_check(&fault, true), Some(ReadinessCheck::Pods));
         assert_eq!(failed_check(&fault, false), None);
     }
 
     #[test]
     fn starting_leader_is_not_ready() {
-        let fault = NodeFault::with_log_remedy("services", FaultImpact::Starting, "they do not work yet");
+        let fault = NodeFault::with_log_remedy(
+            ProblemKind::ServicesBehind,
+            FaultImpact::Starting,
+            "they do not work yet",
+        );
         assert_eq!(failed_check(&fault, false), Some(ReadinessCheck::Pods));
     }
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, PhysicalTask, ProblemKind, Remedy};
 use serde::Deserialize;
 use store::{DiskSpace, Kv, Store, StoreSpace, StoreStatus};
 
@@ -19,9 +19,6 @@ const MIB: u64 = 1 << 20;
 const MEMORY_DIVISOR: u64 = 8;
 /// The system's own objects need some MiB. A snapshot for a follower has to fit into one message.
 const QUOTA_RANGE: (u64, u64) = (16 * MIB, store::MAX_MESSAGE_BYTES as u64 / 2);
-pub const QUOTA_FAULT: &str = "store-quota";
-const DISK_FAULT: &str = "disk-full";
-const STALL_FAULT: &str = "disk-stalled";
 
 /// Sets the quota for the memory of this node, before the store is used. The returned task keeps it up to date.
 pub async fn start_space_monitor(
@@ -43,9 +40,9 @@ pub async fn start_space_monitor(
             store.set_quota(quota_for_memory(memories.fold(own_memory, u64::min)));
             let space = store.space();
             // Without a leader, this replica may be outdated.
-            faults.set(QUOTA_FAULT, status.leader.and_then(|_| quota_fault(space)));
-            faults.set(DISK_FAULT, disk_fault(&status));
-            faults.set(STALL_FAULT, stall_fault(&status));
+            faults.set(ProblemKind::StoreQuota, status.leader.and_then(|_| quota_fault(space)));
+            faults.set(ProblemKind::DiskFull, disk_fault(&status));
+            faults.set(ProblemKind::DiskStalled, stall_fault(&status));
             if statuses.changed().await.is_err() {
                 return;
             }
@@ -127,9 +124,11 @@ fn quota_fault(space: StoreSpace) -> Option<NodeFault> {
     } else {
         (FaultImpact::Warning, usage)
     };
-    let remedy = "delete objects that are no longer needed (see `kubectl get configmaps,secrets -A`), or let the \
-                  smallest voter or learner join again with --no-vote";
-    Some(NodeFault::new(QUOTA_FAULT, impact, message, remedy))
+    let remedy = Remedy::new()
+        .inspect("Look for large or numerous objects", "kubectl get configmaps,secrets -A")
+        .advise("Delete objects that are no longer needed.")
+        .advise("The quota grows with the memory of the smallest voter or learner.");
+    Some(NodeFault::new(ProblemKind::StoreQuota, impact, message, remedy))
 }
 
 fn disk_fault(status: &StoreStatus) -> Option<NodeFault> {
@@ -144,8 +143,11 @@ fn disk_fault(status: &StoreStatus) -> Option<NodeFault> {
         (_, DiskSpace::Unwritable) => (FaultImpact::Warning, "the disk of this node is full or fails"),
         _ => (FaultImpact::Warning, "the disk of this node is full"),
     };
-    let remedy = "delete pods, volumes or files (see `df -h /var/lib/bramble` on each voter)";
-    Some(NodeFault::new(DISK_FAULT, impact, message, remedy))
+    let remedy = Remedy::new().inspect("See the free space", "df -h /var/lib/bramble").physical(
+        "If the disk is full, free space as \"A full card\" in the manual describes.",
+        PhysicalTask::FreeDiskSpace,
+    );
+    Some(NodeFault::new(ProblemKind::DiskFull, impact, message, remedy))
 }
 
 fn stall_fault(status: &StoreStatus) -> Option<NodeFault> {
@@ -158,9 +160,10 @@ fn stall_fault(status: &StoreStatus) -> Option<NodeFault> {
         }
         _ => return None,
     };
-    let remedy = "wait until the writes continue. If this happens often, use faster cards, or USB disks with \
-                  `kube-config data-disk`";
-    Some(NodeFault::new(STALL_FAULT, impact, message, remedy))
+    let remedy = Remedy::new()
+        .advise("Wait until the writes continue.")
+        .advise("If this happens often, use faster cards, or USB disks with `kube-config data-disk`.");
+    Some(NodeFault::new(ProblemKind::DiskStalled, impact, message, remedy))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use cluster::key_sync::NodeCertificates;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority};
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind, Remedy};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -66,17 +66,16 @@ pub fn find_expiry_fault(
         return None;
     }
     let date = jiff::Timestamp::from_second(end).unwrap_or_default().strftime("%Y-%m-%d").to_string();
-    Some(ObjectFault {
-        explanation: format!(
+    let remedy = Remedy::new()
+        .inspect("Compare the node's clock with the leader's clock", "date -u")
+        .inspect("The renewal needs the leader and a writable disk, so check the node", "kube-config check")
+        .on_node(node);
+    let fault = ObjectFault::new(ProblemKind::CertificateNotRenewed, "Node", "", node)
+        .with_explanation(format!(
             "The certificates of {node} are valid only until {date}, and their automatic renewal fails."
-        ),
-        next_step: format!(
-            "Compare the clocks of {node} and the leader with `timedatectl`. Run `kube-config check` on {node}, which needs \
-             the leader and a writable disk for the renewal."
-        ),
-        detail: renewal_error.map(|error| format!("{error:#}")).unwrap_or_default(),
-        ..ObjectFault::new("Node", "", node, "CertificateNotRenewed").blocking_updates()
-    })
+        ))
+        .with_detail(renewal_error.map(|error| format!("{error:#}")).unwrap_or_default());
+    Some(fault.with_remedy(remedy).blocking_updates())
 }
 
 /// The id of the CA that signed a certificate (PEM), if it is one of the trusted ones.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cluster::storage_keys::{StorageKeyError, StorageKeys};
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use store::Store;
 use sys::Backoff;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,7 +16,6 @@ use crate::peers::raft_status::choose_next_leader;
 use crate::recovery::state_copies::storage_keys_in_copies;
 use crate::state::node_files::{NodeFiles, STORAGE_KEYS_FILE};
 
-const FAULT_NAME: &str = "storage-keys";
 /// Pause between two checks of keys that work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,7 +38,7 @@ impl StorageKeyRecovery {
             let was_leading = status.borrow().leading;
             if self.keys.check_storage_keys().is_err() {
                 self.recover().await;
-                self.faults.clear(FAULT_NAME);
+                self.faults.clear(ProblemKind::StorageKeysLost);
             }
             let role_change = status.wait_for(|status| status.leading != was_leading);
             if timeout(CHECK_INTERVAL, role_change).await.is_ok_and(|result| result.is_err()) {
@@ -96,13 +95,16 @@ impl StorageKeyRecovery {
 
     fn describe_fault(&self, error: &StorageKeyError) -> NodeFault {
         let path = self.files.storage_keys_path().display();
+        let copy_advice = format!(
+            "Without them, copy this file from another node, or from a backup on your computer: `tar -xzOf BACKUP files/{STORAGE_KEYS_FILE} | ssh root@NODE 'cat > {path}'`"
+        );
         NodeFault::new(
-            FAULT_NAME,
+            ProblemKind::StorageKeysLost,
             FaultImpact::Api,
             format!("this node cannot serve the API, because {path} is damaged or incomplete ({error})"),
-            format!(
-                "start the other voters, which send the keys. Without them, copy this file from another node, or from a backup on your computer: `tar -xzOf BACKUP files/{STORAGE_KEYS_FILE} | ssh root@NODE 'cat > {path}'`"
-            ),
+            Remedy::new()
+                .advise("Start the other voters, which send the keys.")
+                .correct_file(copy_advice, path),
         )
     }
 }

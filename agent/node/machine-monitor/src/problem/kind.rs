@@ -85,9 +85,9 @@ problem_kinds! {
 
     // Volumes
     ClaimUnbound = "Unbound", Down, NO_COMMAND;
-    CopyDamaged = "CopyDamaged", AtRisk, NO_COMMAND;
+    CopyDamaged = "CopyDamaged", AtRisk, COMMAND;
     CopyFailed = "CopyFailed", AtRisk, NO_COMMAND;
-    CopyHasNoNode = "CopyHasNoNode", AtRisk, NO_COMMAND;
+    CopyHasNoNode = "CopyHasNoNode", AtRisk, COMMAND;
     CopyOverdue = "CopyOverdue", AtRisk, NO_COMMAND;
     DataNotConfirmed = "DataNotConfirmed", AtRisk, NO_COMMAND;
     InvalidCopySettings = "InvalidCopySettings", AtRisk, NO_COMMAND;
@@ -96,21 +96,21 @@ problem_kinds! {
 
     // Backups
     BackupFailed = "BackupFailed", AtRisk, COMMAND;
-    BackupOverdue = "BackupOverdue", AtRisk, COMMAND;
+    BackupOverdue = "BackupOverdue", AtRisk, NO_COMMAND;
     BackupCheckFailed = "BackupCheckFailed", AtRisk, COMMAND;
-    BackupTargetShared = "BackupTargetShared", AtRisk, COMMAND;
-    BackupsRepaired = "BackupsRepaired", Advice, NO_COMMAND;
-    HostPathNotSaved = "HostPathNotSaved", Advice, NO_COMMAND;
+    BackupTargetShared = "BackupTargetShared", AtRisk, NO_COMMAND;
+    BackupsRepaired = "BackupsRepaired", AtRisk, COMMAND;
+    HostPathNotSaved = "HostPathNotSaved", AtRisk, COMMAND;
     ImagesNotSaved = "ImagesNotSaved", Advice, COMMAND;
-    NodeFilesNotSaved = "NodeFilesNotSaved", Advice, NO_COMMAND;
+    NodeFilesNotSaved = "NodeFilesNotSaved", AtRisk, COMMAND;
     RestoreUnfinished = "RestoreUnfinished", Down, COMMAND;
 
     // Settings
     SettingsConflict = "SettingsConflict", Advice, COMMAND;
-    SettingsDiffer = "SettingsDiffer", Advice, COMMAND;
+    SettingsDiffer = "SettingsDiffer", Advice, NO_COMMAND;
     SettingsNeedRestart = "SettingsNeedRestart", Advice, COMMAND;
     SettingsNotApplied = "SettingsNotApplied", AtRisk, NO_COMMAND;
-    StatusPageOpen = "StatusPageOpen", AtRisk, COMMAND;
+    StatusPageOpen = "StatusPageOpen", AtRisk, NO_COMMAND;
 
     // Notifications
     HeartbeatFailing = "HeartbeatFailing", AtRisk, NO_COMMAND;
@@ -127,8 +127,8 @@ problem_kinds! {
     TooHot = "temperature", AtRisk, NO_COMMAND;
     UnderVoltage = "voltage", AtRisk, NO_COMMAND;
     NoTimeServer = "time-server", Advice, NO_COMMAND;
-    ReadOnlyDisk = "read-only-disk", Down, NO_COMMAND;
-    FileSystemErrors = "file-system-errors", AtRisk, NO_COMMAND;
+    ReadOnlyDisk = "read-only-disk", Down, COMMAND;
+    FileSystemErrors = "file-system-errors", AtRisk, COMMAND;
     EmmcWear = "emmc-wear", AtRisk, NO_COMMAND;
 
     // The store of a node
@@ -151,6 +151,7 @@ problem_kinds! {
     ApiOverload = "api-overload", AtRisk, NO_COMMAND;
     OwnNodeNotReady = "node-ready", Down, NO_COMMAND;
     OwnNodePressure = "pressure", AtRisk, NO_COMMAND;
+    PodStartFails = "pod-start", Down, COMMAND;
     ContainersUnsupported = "containers", Down, NO_COMMAND;
     DataDirectory = "data-directory", AtRisk, NO_COMMAND;
     MembershipLost = "membership", Down, COMMAND;

@@ -122,22 +122,30 @@ impl Remedy {
 
     /// Adds a step without an action.
     pub fn advise(self, text: impl AsRef<str>) -> Self {
-        self.with_step(text.as_ref(), None, false)
+        self.with_step(text.as_ref(), None)
     }
 
     /// Adds a command that repairs.
     pub fn run(self, text: impl AsRef<str>, command: impl Into<RemedyCommand>) -> Self {
-        self.with_step(text.as_ref(), Some(RemedyAction::Run(command.into())), false)
+        self.with_step(text.as_ref(), Some(RemedyAction::Run(command.into())))
     }
 
     /// Adds a command that completes the previous step.
     pub fn then_run(self, text: impl AsRef<str>, command: impl Into<RemedyCommand>) -> Self {
-        self.with_step(text.as_ref(), Some(RemedyAction::Run(command.into())), true)
+        self.run(text, command).continuing_previous_step()
+    }
+
+    /// Marks the last step as a continuation.
+    pub fn continuing_previous_step(mut self) -> Self {
+        if let Some(step) = self.steps.last_mut() {
+            step.is_continuation = true;
+        }
+        self
     }
 
     /// Adds a command that tells more.
     pub fn inspect(self, text: impl AsRef<str>, command: impl Into<RemedyCommand>) -> Self {
-        self.with_step(text.as_ref(), Some(RemedyAction::Inspect(command.into())), false)
+        self.with_step(text.as_ref(), Some(RemedyAction::Inspect(command.into())))
     }
 
     pub fn inspect_agent_log(self) -> Self {
@@ -146,16 +154,16 @@ impl Remedy {
 
     pub fn correct_object(self, text: impl AsRef<str>, kind: &str, namespace: &str, name: &str) -> Self {
         let [kind, namespace, name] = [kind, namespace, name].map(str::to_owned);
-        self.with_step(text.as_ref(), Some(RemedyAction::CorrectObject { kind, namespace, name }), false)
+        self.with_step(text.as_ref(), Some(RemedyAction::CorrectObject { kind, namespace, name }))
     }
 
     pub fn correct_file(self, text: impl AsRef<str>, path: impl fmt::Display) -> Self {
         let action = RemedyAction::CorrectFile { path: path.to_string(), node: String::new() };
-        self.with_step(text.as_ref(), Some(action), false)
+        self.with_step(text.as_ref(), Some(action))
     }
 
     pub fn physical(self, text: impl AsRef<str>, task: PhysicalTask) -> Self {
-        self.with_step(text.as_ref(), Some(RemedyAction::Physical { task, node: String::new() }), false)
+        self.with_step(text.as_ref(), Some(RemedyAction::Physical { task, node: String::new() }))
     }
 
     /// Sets the node of all steps so far that have no node. `kubectl` works on any node, and is left alone.
@@ -202,8 +210,8 @@ impl Remedy {
         if self.is_empty() && !text.is_empty() { Self::new().advise(text) } else { self.clone() }
     }
 
-    fn with_step(mut self, text: &str, action: Option<RemedyAction>, is_continuation: bool) -> Self {
-        self.steps.push(RemedyStep { text: as_sentence(text), action, is_continuation });
+    fn with_step(mut self, text: &str, action: Option<RemedyAction>) -> Self {
+        self.steps.push(RemedyStep { text: as_sentence(text), action, is_continuation: false });
         self
     }
 }

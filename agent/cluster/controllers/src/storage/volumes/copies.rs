@@ -1,11 +1,11 @@
 //! Tells the nodes which local volumes to copy, and where to. Continues their moves and recoveries.
 
 use api_client::ApiEvent;
-use api_client::node::is_node_ready;
+use api_client::node::{has_failed_disk, is_node_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind, Remedy};
 use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{
@@ -131,19 +131,17 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
 /// The volume's node reports the faults of copies, but does not see the settings of the claim.
 fn describe_invalid_settings(claim: &PersistentVolumeClaim, detail: String) -> ObjectFault {
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
-    let fault = ObjectFault::new("PersistentVolumeClaim", &namespace, &name, "InvalidCopySettings")
-        .blocking_updates();
-    ObjectFault {
-        explanation: format!(
-            "The settings for copies of the volume {namespace}/{name} have a mistake, and are not applied."
-        ),
-        next_step: format!(
-            "Correct the annotations that begin with bramble.io/ with `{}`, or the claim's StorageClass.",
-            fault.kubectl_command("edit", "pvc")
-        ),
-        detail,
-        ..fault
-    }
+    let fault =
+        ObjectFault::new(ProblemKind::InvalidCopySettings, "PersistentVolumeClaim", &namespace, &name);
+    let correction = format!(
+        "Correct the annotations that begin with bramble.io/ with `{}`, or the claim's StorageClass.",
+        fault.kubectl_command("edit", "pvc")
+    );
+    let remedy = Remedy::new().correct_object(correction, &fault.kind, &namespace, &name);
+    let explanation = format!(
+        "The settings for copies of the volume {namespace}/{name} have a mistake, and are not applied."
+    );
+    fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail).blocking_updates()
 }
 
 fn warn(claim: &PersistentVolumeClaim, message: String) -> ApiWrite {
@@ -180,7 +178,9 @@ fn select_copy_node(
 ) -> Option<String> {
     let own_node = &volume.placement.node;
     let current_node = volume.copy_node.iter().filter(|node| cx.cluster.nodes.get("", node).is_some());
-    if let Some(node) = settings.copy_node.iter().chain(current_node).find(|node| *node != own_node) {
+    let mut current_node = current_node.filter(|node| *node != own_node);
+    let working_node = current_node.clone().filter(|node| !cx.cluster.nodes.get("", node).is_some_and(has_failed_disk));
+    if let Some(node) = settings.copy_node.iter().chain(working_node).find(|node| *node != own_node) {
         return Some(node.clone());
     }
     let volumes = cx.cluster.persistent_volumes.all().filter_map(LocalVolume::parse);
@@ -189,7 +189,7 @@ fn select_copy_node(
         .filter_map(|other| other.copy_node)
         .collect();
     let nodes: Vec<_> = cx.cluster.nodes.all().collect();
-    choose_copy_node(own_node, &nodes, &used_nodes, &*cx.config.joined_without_vote.0).map(str::to_owned)
+    choose_copy_node(own_node, &nodes, &used_nodes, &*cx.config.joined_without_vote.0).map(str::to_owned).or_else(|| current_node.next().cloned())
 }
 
 #[cfg(test)]

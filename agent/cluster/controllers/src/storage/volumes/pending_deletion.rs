@@ -9,7 +9,7 @@ use std::time::Duration;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use resources::DISRUPTION_TARGET;
 use resources::rules::storage::{bound_volume_name, pod_claim_names};
 use scheduler::{CLAIM_DELETION_ANNOTATION, CLAIM_DELETION_POSTPONED};
@@ -96,7 +96,7 @@ pub(super) fn reconcile_deleted_claim(
     }
     outcome.fault = volume
         .filter(|_| is_pending)
-        .map(|volume| Box::new(describe_pending_deletion(claim, volume, claim_use)));
+        .map(|volume| Box::new(describe_pending_deletion(claim, volume, claim_use, cx)));
     outcome
 }
 
@@ -152,9 +152,10 @@ fn describe_pending_deletion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     claim_use: ClaimUse,
+    cx: &ReconcileContext<'_>,
 ) -> ObjectFault {
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
-    let fault = ObjectFault::new("PersistentVolumeClaim", &namespace, &name, "DeletionPending");
+    let fault = ObjectFault::new(ProblemKind::DeletionPending, "PersistentVolumeClaim", &namespace, &name);
     let (reason, completion) = if claim_use == ClaimUse::Running {
         ("a pod still uses it", "only delete the pods".to_owned())
     } else {
@@ -164,21 +165,31 @@ fn describe_pending_deletion(
             format!("run `{annotate} --overwrite {CLAIM_DELETION_ANNOTATION}={CONFIRMED}`"),
         )
     };
-    let patch = json!({"spec": {"claimRef": {"uid": null}}});
     let rescue = if volume.metadata.deletion_timestamp.is_some() {
-        "copy it out of a pod that uses the claim, because the PersistentVolume was deleted too".to_owned()
+        Remedy::new().advise("The PersistentVolume was deleted too. To keep the data, copy it out of a pod that uses the claim.")
     } else {
-        let volume = volume.name_any();
-        format!(
-            "run `kubectl patch pv {volume} -p '{patch}'`, delete the pods that use the claim, and create the claim again"
-        )
+        let patch = json!({"spec": {"claimRef": {"uid": null}}});
+        let reserve = RemedyCommand::new("kubectl patch pv").arg(volume.name_any()).arg("-p").arg(patch);
+        let mut rescue = Remedy::new().run("To keep the data, first reserve the volume", reserve);
+        if claim_use == ClaimUse::Running {
+            let pods = cx
+                .cluster
+                .pods
+                .in_namespace(&namespace)
+                .filter(|p| !pod::is_pod_finished(p) && pod_claim_names(p).any(|used| used == name));
+            let delete = pods.fold(RemedyCommand::kubectl(&namespace, "delete pod"), |command, p| {
+                command.arg(p.name_any())
+            });
+            rescue = rescue.then_run("Only then delete the pods that use the claim", delete);
+        }
+        rescue
+            .correct_object("When the claim is gone, create it again.", &fault.kind, &namespace, &name)
+            .continuing_previous_step()
     };
-    ObjectFault {
-        explanation: format!("The claim {namespace}/{name} was deleted, but {reason}."),
-        next_step: format!("To keep the data, {rescue}. To complete the deletion, {completion}."),
-        update_impact: UpdateImpact::Harmless,
-        ..fault
-    }
+    fault
+        .with_explanation(format!("The claim {namespace}/{name} was deleted, but {reason}."))
+        .with_remedy(rescue.advise(format!("If you want to delete the data, {completion}.")))
+        .with_update_impact(UpdateImpact::Harmless)
 }
 
 #[cfg(test)]
