@@ -41,7 +41,9 @@ pub use messages::node::{
 };
 pub use messages::notify::{NotificationFormat, NotifyRequest, NotifyStatus};
 pub use messages::pod_path::{PodPath, PodPathProbe, PodPathResult, PodTransport};
-pub use messages::problem::{ListedProblem, ProblemKey, ProblemList};
+pub use messages::problem::{
+    HistoryEntry, HistoryEntryKind, ListedProblem, MuteRequest, ProblemKey, ProblemList, ProblemObject,
+};
 pub use messages::service::{ServiceEndpoint, ServiceListener};
 pub use messages::volume::{
     ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary,

@@ -1,6 +1,7 @@
 //! The route and the response of each request.
 
 use cluster::key_command::KeyCommand;
+use cluster::range_change::RangeChange;
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -51,11 +52,13 @@ routes! {
     KeyCommand => "/key-command" -> Vec<String>,
     KubeconfigRequest => "/kubeconfig" -> String,
     LoadImagesRequest => "/load" -> Vec<String>,
+    MuteRequest => "/problems/mute" -> Vec<String>,
     NamespacePlanQuery => "/auto-backup/namespace-plan" -> NamespacePlanSummary,
     NamespaceRestoreRequest => "/auto-backup/namespace" -> (),
     NotifyRequest => "/notify" -> NotifyStatus,
     PodPathQuery => "/pod-paths" -> Vec<PodPath>,
     ProblemQuery => "/problems" -> ProblemList,
+    RangeChange => "/ranges" -> String,
     ReleaseDataRequest => "/release-data" -> (),
     RestoreRequest => "/restore" -> String,
     ServiceQuery => "/services" -> Vec<ServiceListener>,

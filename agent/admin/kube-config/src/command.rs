@@ -132,6 +132,8 @@ enum KubeConfigCommand {
     ClusterAddress(addresses::ClusterAddressArgs),
     /// Show or set the addresses from which each service of type LoadBalancer gets its own.
     AddressPool(addresses::AddressPoolArgs),
+    /// Give pods and services other addresses, if the local network overlaps them. All pods restart.
+    ChangeRanges(addresses::ChangeRangesArgs),
     /// Install software in the cluster, such as monitoring.
     EnableAddon {
         /// The names that `kube-config addons` prints.
@@ -153,6 +155,16 @@ enum KubeConfigCommand {
     Volume(volume::VolumeSubcommand),
     /// Show or set where the cluster reports its problems: to ntfy or a webhook.
     Notify(notify::NotifyArgs),
+    /// Stop sending one problem and list it apart, or show the muted problems.
+    Mute {
+        /// The id of the problem, as info shows it.
+        id: Option<String>,
+    },
+    /// Send a muted problem again.
+    Unmute {
+        /// The id of the problem, as mute shows it.
+        id: String,
+    },
     /// Show or set up nightly, encrypted backups of the cluster and its volumes, or restore them.
     AutoBackup(backup::automatic::AutoBackupArgs),
     /// Save the cluster's state to a file, once. For nightly backups, use auto-backup.
@@ -372,12 +384,15 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         }
         KubeConfigCommand::ClusterAddress(args) => addresses::run_cluster_address(args, socket, json).await?,
         KubeConfigCommand::AddressPool(args) => addresses::run_address_pool(args, socket, json).await?,
+        KubeConfigCommand::ChangeRanges(args) => addresses::change_ranges(args, socket, confirmation).await?,
         KubeConfigCommand::EnableAddon { names } => addons::enable(names, socket).await?,
         KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket, confirmation).await?,
         KubeConfigCommand::Addons => addons::list(json, socket).await?,
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
         KubeConfigCommand::Volume(command) => volume::run(command, socket, json, confirmation).await?,
         KubeConfigCommand::Notify(args) => notify::run(args, socket, json).await?,
+        KubeConfigCommand::Mute { id } => notify::mute(id.clone(), socket, json).await?,
+        KubeConfigCommand::Unmute { id } => notify::unmute(id.clone(), socket, json).await?,
         KubeConfigCommand::AutoBackup(args) => {
             backup::automatic::run(args, socket, json, confirmation).await?
         }

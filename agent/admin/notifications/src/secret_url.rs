@@ -15,6 +15,18 @@ pub struct SecretUrl(pub(crate) Url);
 #[error("the URL is invalid: it has to look like https://ntfy.sh/TOPIC or http://HOST:PORT/PATH")]
 pub struct InvalidUrlError;
 
+/// The services that need a document of their own. They are no [`NotificationFormat`], because an earlier agent could not
+/// read the stored settings then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WebhookService {
+    Discord,
+    /// Discord's endpoint for documents in the format of Slack.
+    DiscordAsSlack,
+    Gotify,
+    Telegram,
+    Other,
+}
+
 impl SecretUrl {
     /// The scheme, host and port, for the administrator.
     pub fn server(&self) -> String {
@@ -24,12 +36,21 @@ impl SecretUrl {
     /// The path of an ntfy topic has one segment. The webhooks of Home Assistant, Slack and Mattermost have several.
     pub fn guess_format(&self) -> NotificationFormat {
         let path = self.0.path().trim_start_matches('/');
-        let is_topic = !path.is_empty() && !path.contains('/') && !self.is_gotify();
+        let is_topic = !path.is_empty() && !path.contains('/') && self.service() == WebhookService::Other;
         if is_topic { NotificationFormat::Ntfy } else { NotificationFormat::Json }
     }
 
-    pub(crate) fn is_gotify(&self) -> bool {
-        self.0.path().ends_with("/message")
+    pub(crate) fn service(&self) -> WebhookService {
+        let is_number = |text: &str| text.parse::<u64>().is_ok();
+        match self.0.path().trim_matches('/').split('/').collect::<Vec<_>>()[..] {
+            ["api", .., "webhooks", id, _, "slack"] if is_number(id) => WebhookService::DiscordAsSlack,
+            ["api", .., "webhooks", id, _] if is_number(id) => WebhookService::Discord,
+            [bot, method] if bot.starts_with("bot") && method.eq_ignore_ascii_case("sendMessage") => {
+                WebhookService::Telegram
+            }
+            [.., "message"] => WebhookService::Gotify,
+            _ => WebhookService::Other,
+        }
     }
 }
 

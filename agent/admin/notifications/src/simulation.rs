@@ -1,11 +1,17 @@
 //! Runs the state machines of three nodes with their own clocks, while problems, leaders and the internet come and go.
 
-use std::collections::BTreeMap;
+mod endings;
+mod history;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agent_socket::{ListedProblem, ProblemKey, ProblemList};
+use agent_socket::{ListedProblem, ProblemKey, ProblemList, ProblemObject};
+use machine_monitor::ProblemSeverity;
+use problem_ledger::{ClockReading, ClusterFact, LedgerRecord, ProblemLedger, RecoveryEvidence};
 use proptest::prelude::*;
 
+use crate::message::ProblemTransition;
 use crate::{Notification, NotificationRecord, OutageNotifier, ProblemNotifier};
 
 const TICK: Duration = Duration::from_secs(10);
@@ -18,7 +24,7 @@ struct SimulatedNode {
     clock: Duration,
     /// `None` while the node is off.
     outages: Option<OutageNotifier>,
-    problems: Option<ProblemNotifier>,
+    problems: Option<(ProblemLedger, ProblemNotifier)>,
     saved_announcement: bool,
     is_offline: bool,
 }
@@ -27,10 +33,50 @@ struct SimulatedNode {
 struct SimulatedCluster {
     nodes: [SimulatedNode; 3],
     leader: Option<usize>,
+    /// What the rules find.
     list: ProblemList,
+    /// What the page shows.
+    shown_list: ProblemList,
+    evidence: SimulatedEvidence,
+    facts: Vec<ClusterFact>,
+    muted_ids: BTreeSet<String>,
+    unix_time: i64,
+    /// How far the wall clocks are off. Zero means that a time server has set them.
+    clock_error: i64,
+    installed_update: Option<i64>,
+    ledger_record: LedgerRecord,
     record: NotificationRecord,
     writes: usize,
     received: Vec<Notification>,
+}
+
+#[derive(Default)]
+struct SimulatedEvidence {
+    /// The names of the objects that do not work, whether or not the rules find them.
+    broken_names: BTreeSet<String>,
+    /// The last node reports all faults.
+    reporter_uptime: Duration,
+    is_unjudged: bool,
+}
+
+impl RecoveryEvidence for SimulatedEvidence {
+    fn is_working(&self, object: &ProblemObject) -> bool {
+        !self.broken_names.contains(&object.name)
+    }
+
+    fn is_unjudged(&self, _: &ListedProblem) -> bool {
+        self.is_unjudged
+    }
+
+    fn agent_uptime(&self, _: &str) -> Option<Duration> {
+        Some(self.reporter_uptime)
+    }
+}
+
+fn pass_through_store<T: serde::Serialize + serde::de::DeserializeOwned>(record: &T) -> T {
+    let stored = serde_json::to_vec(record).expect("JSON");
+    assert!(stored.len() < 80_000);
+    serde_json::from_slice(&stored).expect("a record")
 }
 
 impl SimulatedCluster {
@@ -60,7 +106,9 @@ impl SimulatedCluster {
     fn set_problems(&mut self, ids: impl IntoIterator<Item = usize>) {
         let problem = |id| ListedProblem {
             id: format!("app{id}"),
-            objects: vec![format!("app{id}")],
+            key: ProblemKey { name: format!("app{id}"), ..ProblemKey::default() },
+            severity: ProblemSeverity::Down,
+            headline: format!("app{id}"),
             reporting_nodes: vec!["2".into()],
             ..ListedProblem::default()
         };
@@ -70,7 +118,11 @@ impl SimulatedCluster {
     /// Returns the titles of the messages that arrive in this time.
     fn run(&mut self, minutes: usize) -> Vec<String> {
         let known = self.received.len();
-        (0..minutes * 6 * 3).for_each(|step| self.step_node(step % 3));
+        for _ in 0..minutes * 6 {
+            self.unix_time += TICK.as_secs().cast_signed();
+            self.evidence.reporter_uptime = self.nodes[2].clock;
+            (0..3).for_each(|node| self.step_node(node));
+        }
         self.received[known..].iter().map(|message| message.title.clone()).collect()
     }
 
@@ -92,15 +144,35 @@ impl SimulatedCluster {
         if self.leader != Some(index) {
             return;
         }
-        let problems = node.problems.get_or_insert_with(|| ProblemNotifier::new(self.record.clone(), now));
-        if let Some(message) = problems.observe(&self.list, now) {
+        let clock = ClockReading {
+            monotonic: now,
+            unix_seconds: self.unix_time + self.clock_error,
+            is_synchronized: self.clock_error == 0,
+        };
+        let (ledger, problems) = node.problems.get_or_insert_with(|| {
+            let mut ledger = ProblemLedger::new(self.ledger_record.clone(), clock);
+            self.record.clone().into_announced_problems().for_each(|problem| ledger.adopt(problem));
+            (ledger, ProblemNotifier::new(self.record.clone(), now))
+        });
+        let mut report = ledger.report(now);
+        report.muted_ids.clone_from(&self.muted_ids);
+        self.shown_list = self.list.clone();
+        report.apply_to(&mut self.shown_list, &self.evidence);
+        ledger.observe(&self.shown_list, &self.facts, clock);
+        if let Some(record) = ledger.unsaved_record() {
+            self.ledger_record = pass_through_store(record);
+            self.writes += 1;
+            ledger.mark_saved();
+        }
+        if let Some(id) = self.installed_update {
+            problems.observe_update(id, "Version 2 was installed.");
+        }
+        if let Some(message) = problems.observe(ledger, &self.muted_ids, now) {
             self.received.extend(is_online.then_some(message));
             problems.record_delivery(is_online, now);
         }
         if let Some(record) = problems.unsaved_record() {
-            let stored = serde_json::to_vec(record).expect("JSON");
-            assert!(stored.len() < 50_000);
-            self.record = serde_json::from_slice(&stored).expect("a record");
+            self.record = pass_through_store(record);
             self.writes += 1;
             problems.mark_saved();
         }
@@ -111,11 +183,12 @@ impl SimulatedCluster {
 fn problem_is_sent_once_although_a_new_leader_lists_it_late() {
     let mut cluster = SimulatedCluster::new();
     cluster.set_problems([1]);
-    assert_eq!(cluster.run(3), ["Bramble: problem with app1"]);
+    assert_eq!(cluster.run(3), ["Bramble: app1"]);
     let writes = cluster.writes;
     cluster.elect(Some(1));
     cluster.set_problems([]);
     cluster.run(3);
+    assert!(cluster.shown_list.problems[0].is_unconfirmed);
     cluster.set_problems([1]);
     cluster.run(600);
     assert_eq!((cluster.received.len(), cluster.writes), (1, writes));
@@ -136,70 +209,60 @@ fn problem_is_not_resolved_while_it_cannot_be_seen() {
     assert_eq!(cluster.run(3), ["Bramble: resolved: app1"]);
 }
 
-fn listed_problem(id: &str, objects: &[&str]) -> ListedProblem {
-    let objects = objects.iter().map(|name| (*name).to_owned()).collect();
-    let mut parts = id.trim_start_matches("reported/").split('/').map(str::to_owned);
-    let [kind, reason, name, namespace] =
-        [parts.next(), parts.next_back(), parts.next_back(), parts.next()].map(Option::unwrap_or_default);
-    let key = ProblemKey { kind, namespace, name, reason, is_reported: id.starts_with("reported/") };
-    ListedProblem { id: key.to_id(), key, objects, ..ListedProblem::default() }
-}
-
 #[test]
 fn update_is_sent_once_after_an_outage_of_the_internet_and_changes_of_the_leader() {
-    let list =
-        ProblemList { problems: vec![listed_problem("Node/n/Lost", &["n"])], ..ProblemList::default() };
-    let (mut record, mut titles) = (NotificationRecord::default(), Vec::new());
-    for is_online in [false, true, true] {
-        let mut notifier = ProblemNotifier::new(record.clone(), Duration::ZERO);
-        for now in (0..60).map(|tick| TICK * tick) {
-            notifier.observe_update(7, "Version 2 was installed.");
-            if let Some(notification) = notifier.observe(&list, now) {
-                notifier.record_delivery(is_online, now);
-                titles.extend(is_online.then_some(notification.title));
-            }
-        }
-        record = notifier.unsaved_record().cloned().unwrap_or(record);
-    }
-    assert_eq!(titles, ["Bramble: problem with n", "Bramble: update installed"]);
-}
-
-#[test]
-fn fault_that_a_restarted_agent_reports_late_is_sent_once() {
     let mut cluster = SimulatedCluster::new();
-    let fault = listed_problem("reported/Service/d/web/TargetPortClosed", &["d/web"]);
-    for _ in 0..2 {
-        cluster.list.problems = vec![fault.clone()];
-        cluster.run(5);
-        cluster.list.problems.clear();
-        cluster.run(12);
-    }
-    assert_eq!(cluster.received.len(), 1);
-    assert_eq!(cluster.run(5), ["Bramble: resolved: d/web"]);
+    cluster.set_problems([1]);
+    cluster.installed_update = Some(7);
+    let titles = (0..3).flat_map(|leader| {
+        cluster.set_offline(leader == 0);
+        cluster.elect(Some(leader));
+        cluster.run(10)
+    });
+    assert_eq!(Vec::from_iter(titles), ["Bramble: app1", "Bramble: update installed"]);
 }
 
 #[test]
-fn problem_is_not_resolved_by_a_worse_problem() {
-    for (first, second, is_resolved) in [
-        ("Deployment/d/web/PodsFail", "Node/n/Lost", false),
-        ("reported/PersistentVolumeClaim/d/web/CopyFailed", "Node/n/Lost", false),
-        ("reported/Ingress/d/web/CertificateExpiresSoon", "reported/Ingress/d/web/CertificateExpired", false),
-        ("Deployment/d/other/PodsFail", "Node/n/Lost", true),
-        ("Deployment/d/web/PodsFail", "reported/Ingress/d/web/Refused", true),
-        ("Node/n/Lost", "Node/n/voltage", true),
-    ] {
-        let mut cluster = SimulatedCluster::new();
-        cluster.list.problems = vec![listed_problem(first, &["first"])];
-        cluster.run(5);
-        cluster.list.problems = vec![listed_problem(second, &["n", "d/web"])];
-        let count_resolutions = |cluster: &mut SimulatedCluster| {
-            cluster.run(60);
-            cluster.received.iter().filter(|message| message.body.contains("Resolved: first")).count()
-        };
-        assert_eq!(count_resolutions(&mut cluster), usize::from(is_resolved), "{first} {second}");
-        cluster.list.problems.clear();
-        assert_eq!(count_resolutions(&mut cluster), 1, "{first} {second}");
+fn reboots_of_all_nodes_in_turn_send_and_write_nothing() {
+    let mut cluster = SimulatedCluster::new();
+    for _ in 0..5 {
+        cluster.set_problems([1]);
+        cluster.run(1);
+        cluster.set_problems([]);
+        cluster.run(2);
     }
+    cluster.elect(Some(1));
+    cluster.run(600);
+    assert_eq!((cluster.received.len(), cluster.writes), (0, 0));
+}
+
+#[test]
+fn warning_is_sent_again_only_for_its_first_lasting_outage() {
+    use ProblemSeverity::{AtRisk, Down};
+    let mut cluster = SimulatedCluster::new();
+    cluster.set_problems([1]);
+    for (severity, minutes, messages) in
+        [(AtRisk, 9, 1), (Down, 1, 0), (AtRisk, 9, 0), (Down, 9, 1), (AtRisk, 9, 0), (Down, 9, 0)]
+    {
+        cluster.list.problems[0].severity = severity;
+        assert_eq!(cluster.run(minutes).len(), messages);
+    }
+}
+
+#[test]
+fn muted_problem_is_listed_but_sent_only_after_unmuting() {
+    let mut cluster = SimulatedCluster::new();
+    cluster.muted_ids.insert("app1".into());
+    cluster.set_problems([1, 2]);
+    assert_eq!(cluster.run(30), ["Bramble: app2"]);
+    assert_eq!(
+        Vec::from_iter(cluster.shown_list.problems.iter().map(|problem| problem.is_muted)),
+        [true, false]
+    );
+    cluster.muted_ids = ["app2".into()].into();
+    assert_eq!(cluster.run(30), ["Bramble: app1"]);
+    cluster.set_problems([]);
+    assert_eq!(cluster.run(30), ["Bramble: resolved: app1"]);
 }
 
 #[test]
@@ -214,7 +277,7 @@ fn power_cut_gives_no_message_and_its_lasting_problems_give_one() {
     cluster.set_problems(0..7);
     cluster.run(60);
     assert_eq!(cluster.received.len(), 1);
-    assert_eq!(cluster.received[0].title, "Bramble: 7 new problems");
+    assert_eq!(cluster.received[0].title, "Bramble: 7 new problems: app0, …");
 }
 
 #[test]
@@ -231,7 +294,7 @@ fn flapping_problem_or_leader_gives_few_messages_in_a_day() {
         }
         let counts = [problems.received.len(), problems.writes, leaders.received.len()];
         assert!(
-            counts[0] > 0 && counts[0] < 10 && counts[1] < 20 && counts[2] < 10,
+            counts[0] > 0 && counts[0] < 10 && counts[1] < 40 && counts[2] < 10,
             "{good_minutes}: {counts:?}"
         );
     }
@@ -259,8 +322,8 @@ fn changes_wait_for_the_internet_in_limited_space_and_survive_the_leader() {
     cluster.run(10);
     cluster.elect(Some(2));
     cluster.set_offline(false);
-    assert_eq!(cluster.run(60), ["Bramble: problems: 1 new, 99 resolved"]);
-    assert!(cluster.received[0].body.starts_with("app5000"));
+    assert_eq!(cluster.run(60), ["Bramble: app5000"]);
+    assert_eq!(cluster.received[0].transitions.len(), 100);
 }
 
 #[test]
@@ -305,12 +368,27 @@ proptest! {
 
     #[test]
     fn owner_hears_nothing_twice_and_finally_knows_the_truth(
-        events in prop::collection::vec((0..5_u8, 0..8_usize, 0..12_usize), 1..40),
+        events in prop::collection::vec((0..6_u8, 0..8_usize, 0..12_usize), 1..40),
     ) {
         let mut cluster = SimulatedCluster::new();
         for (event, value, minutes) in events {
             match event {
-                0 | 1 => cluster.set_problems((0..3).filter(|bit| value >> bit & 1 == 1)),
+                0 | 1 => {
+                    cluster.set_problems((0..3).filter(|bit| value >> bit & 1 == 1));
+                    cluster.evidence.broken_names = cluster.list.problems.iter().map(|problem| problem.id.clone()).collect();
+                }
+                4 => {
+                    let hidden_problems = std::mem::take(&mut cluster.list.problems);
+                    let open_ids = |cluster: &SimulatedCluster| {
+                        let ledger = ProblemLedger::new(cluster.ledger_record.clone(), ClockReading::default());
+                        Vec::from_iter(hidden_problems.iter().map(|problem| problem.id.clone()).filter(|id| ledger.is_open(id)))
+                    };
+                    let before = open_ids(&cluster);
+                    cluster.clock_error = (value as i64 - 4) * 10_000_000;
+                    cluster.run(value * 3);
+                    prop_assert_eq!(open_ids(&cluster), before, "a broken object has lost its problem");
+                    cluster.list.problems = hidden_problems;
+                }
                 2 => cluster.elect((value < 6).then_some(value % 3)),
                 3 => cluster.set_offline(value < 3),
                 _ => cluster.boot(value % 3),
@@ -320,19 +398,19 @@ proptest! {
         cluster.set_offline(false);
         cluster.elect(Some(0));
         cluster.run(7 * 60);
-        let (mut known, mut knows_outage) = (std::collections::BTreeSet::new(), false);
+        let (mut known, mut knows_outage) = (BTreeSet::new(), false);
         for message in &cluster.received {
             if message.title == LEADER_LOST || message.title == LEADER_FOUND {
                 prop_assert!(!knows_outage || message.title == LEADER_FOUND);
                 knows_outage = message.title == LEADER_LOST;
                 continue;
             }
-            for line in message.body.lines().filter(|line| !line.is_empty()) {
-                match line.split(": ").collect::<Vec<_>>()[..] {
-                    ["Resolved", id, _] => prop_assert!(known.remove(id)),
-                    [_, id, _] => prop_assert!(!known.contains(id)),
-                    _ => prop_assert!(known.insert(line.trim_end_matches(": "))),
-                }
+            for (id, transition) in &message.transitions {
+                prop_assert!(match transition {
+                    ProblemTransition::Began => known.insert(id.as_str()),
+                    ProblemTransition::Ended => known.remove(id.as_str()),
+                    ProblemTransition::BeganAndEnded => !known.contains(id.as_str()),
+                }, "{id} {transition:?}");
             }
         }
         prop_assert!(!knows_outage);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    OBJECT_NAME, SectionError, SettingValues, SettingsSecret, SettingsSection, SettingsSpec,
-    ensure_definition, new_object, read_referenced_secret, settings_api, validate_spec,
+    OBJECT_NAME, OBJECT_STORE_KEY, SectionError, SettingValues, SettingsSecret, SettingsSection,
+    SettingsSpec, ensure_definition, new_object, read_referenced_secret, settings_api, validate_spec,
 };
 use futures::future::select_all;
 use jiff::Timestamp;
@@ -26,10 +26,9 @@ use crate::rules::merge::{find_vanished_copies, merge};
 use crate::rules::node_values::{NodeAnswer, NodeAnswers};
 use crate::rules::status::StatusInputs;
 
-const OBJECT_KEY: &str = "/registry/bramble.io/clustersettings/cluster";
 const SECRET_KEY_PREFIX: &str = "/registry/core/secrets/kube-system/";
 const WATCHED_KEYS: [&str; 5] = [
-    OBJECT_KEY,
+    OBJECT_STORE_KEY,
     SECRET_KEY_PREFIX,
     "/registry/apiextensions.k8s.io/customresourcedefinitions/clustersettings.bramble.io",
     "/registry/rbac.authorization.k8s.io/roles/kube-system/bramble-settings",
@@ -155,13 +154,13 @@ impl SettingsController {
                     Some(Instant::now() + backoff.next_delay())
                 }
             };
-            let existed = self.kv.get(OBJECT_KEY).is_some();
+            let existed = self.kv.get(OBJECT_STORE_KEY).is_some();
             tokio::select! {
                 () = self.wait_for_change(&keys, revision) => {}
                 _ = nodes.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             }
-            let is_deleted = existed && self.kv.get(OBJECT_KEY).is_none();
+            let is_deleted = existed && self.kv.get(OBJECT_STORE_KEY).is_none();
             sleep(if is_deleted { RECREATION_DELAY } else { SETTLE_DELAY }).await;
         }
     }
@@ -219,7 +218,7 @@ impl SettingsController {
                         () = self.apply_section(client, &**section, &spec, &mut record, failures) => {}
                         // A target of backups that does not answer must not delay the owner's next change.
                         () = async {
-                            self.wait_for_change(&[OBJECT_KEY], revision).await;
+                            self.wait_for_change(&[OBJECT_STORE_KEY], revision).await;
                             sleep(MIN_RETRY_DELAY).await;
                         } => return Ok(SyncOutcome::default()),
                     }

@@ -89,6 +89,11 @@ spec:
                       The Secret with the keys url, heartbeat or both, and optionally format (ntfy or json).
                       The name bramble-notifications selects the URLs that `kube-config notify` has set.
                     type: string
+              mutedProblems:
+                description: The ids of the problems that are not sent, and that are listed apart. `kube-config info` shows the ids.
+                type: array
+                maxItems: 100
+                items: {type: string, maxLength: 500}
               updates:
                 description: Automatic updates of cards.
                 type: object

@@ -10,8 +10,8 @@ mod validation;
 mod values;
 
 pub use object::{
-    API_GROUP, KIND, OBJECT_NAME, PLURAL, change_settings, ensure_definition, new_object, read_settings,
-    settings_api,
+    API_GROUP, KIND, OBJECT_NAME, OBJECT_STORE_KEY, PLURAL, change_settings, ensure_definition, new_object,
+    read_settings, settings_api,
 };
 pub use section::{
     SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection, parse_settings_secret,

@@ -12,10 +12,11 @@ pub const API_GROUP: &str = "bramble.io";
 pub const KIND: &str = "ClusterSettings";
 pub const PLURAL: &str = "clustersettings";
 pub const OBJECT_NAME: &str = "cluster";
+pub const OBJECT_STORE_KEY: &str = "/registry/bramble.io/clustersettings/cluster";
 
 /// Raise it with each change of `definition.yaml`. A leader never replaces a later schema, because the API would then
 /// drop the fields that this leader does not know.
-const SCHEMA_REVISION: u32 = 2;
+const SCHEMA_REVISION: u32 = 3;
 const SCHEMA_REVISION_ANNOTATION: &str = "bramble.io/schema-revision";
 /// The leader writes the object a few times after each change.
 const MAX_WRITE_ATTEMPTS: u32 = 10;

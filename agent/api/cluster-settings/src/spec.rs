@@ -13,6 +13,7 @@ pub struct SettingsSpec {
     pub time_zone: Option<String>,
     pub backups: Option<BackupsSpec>,
     pub notifications: Option<NotificationsSpec>,
+    pub muted_problems: Option<Vec<String>>,
     pub updates: UpdatesSpec,
     pub volumes: VolumesSpec,
     pub status_page: StatusPageSpec,

@@ -10,8 +10,16 @@ use crate::spec::SettingsSpec;
 
 pub const ANONYMOUS_FIELD: &str = "statusPage/anonymous";
 /// A file that forgets one of these fields must not end backups or updates, open the status pages or take an address away.
-const KEPT_WHEN_OMITTED: [&str; 7] =
-    ["clusterAddress", "addressPool", "backups", "notifications", "statusPage", "timeZone", "updates"];
+const KEPT_WHEN_OMITTED: [&str; 8] = [
+    "clusterAddress",
+    "addressPool",
+    "backups",
+    "mutedProblems",
+    "notifications",
+    "statusPage",
+    "timeZone",
+    "updates",
+];
 
 /// Values by their field, such as `registries/docker.io/mirrors`. The separator is a slash, because hosts contain dots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

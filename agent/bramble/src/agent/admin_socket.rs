@@ -59,8 +59,10 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
             agent.require_running_node()?.control_plane.run_key_command(request).await
         })
         // Settings
+        .handle(async |agent, request, progress| agent.change_ranges(request, &progress).await)
         .handle(async |agent, request, _| agent.run_floating_address_command(request).await)
         .handle(async |agent, request, _| agent.run_notify_command(request).await)
+        .handle(async |agent, request, _| agent.run_mute_command(request).await)
         // Add-ons
         .handle(async |agent, AddonLossQuery { names }, _| {
             let client = agent.administrator_access()?.create_client().await?;

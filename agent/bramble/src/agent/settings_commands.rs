@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_socket::{FloatingAddressList, FloatingAddressRequest, NotifyRequest, NotifyStatus};
+use agent_socket::{FloatingAddressList, FloatingAddressRequest, MuteRequest, NotifyRequest, NotifyStatus};
 use anyhow::{Context, Result};
 use api_client::ApiClient;
 use tokio::time::timeout;
@@ -34,6 +34,12 @@ impl NodeAgent {
             problems.map(|problem| problem.explanation).collect()
         };
         Ok(notifications::run_notify_command(&client, &node.state.member.name, request, failures).await?)
+    }
+
+    pub async fn run_mute_command(&self, request: MuteRequest) -> Result<Vec<String>> {
+        let node = self.require_running_node()?;
+        let client = node.control_plane.administrator_access().create_client().await?;
+        Ok(notifications::run_mute_command(&client, request, node.problems.list()).await?)
     }
 
     pub(super) async fn follow_registry_settings(&self) {

@@ -1,7 +1,9 @@
 //! What a cluster does for its owner: notifications, backups and updates.
 
 pub(crate) mod backups;
+pub(crate) mod ledger;
 pub(crate) mod notifier;
 pub(crate) mod settings;
+mod store_records;
 mod store_waits;
 pub(crate) mod update_window;

@@ -1,4 +1,4 @@
-//! Connects the state machines of the crate `notifications` to this node's replica, the list of problems and the other
+//! Connects the state machines of the crate `notifications` to this node's replica, the ledger and the other
 //! nodes. While notifications are off, it only waits for a change of one key in the replica.
 
 use std::collections::BTreeMap;
@@ -12,89 +12,82 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::peers::member_client::MemberClient;
 use cluster::raft_status::RaftStatus;
-use dashboard::ProblemFinder;
 use futures::future::join_all;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use machine_monitor::{
+    ObjectFault, ObjectFaultRegistry, OwnerInput, ProblemKind, Remedy, RemedyCommand, problem_clock_speed,
+    scale_problem_delay,
+};
 use notifications::{
     DeliveryError, Notification, NotificationDestination, NotificationRecord, NotificationSettings,
-    OutageNotifier, OutageReport, ProblemNotifier, SETTINGS_STORE_KEY, SecretUrl, send_heartbeat,
-    send_notification,
+    OutageNotifier, OutageReport, ProblemNotifier, SETTINGS_STORE_KEY, SecretUrl, StoredNotificationRecord,
+    send_heartbeat, send_notification,
 };
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use store::{Kv, StoreStatus};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::ledger::LedgerService;
+use super::store_records::{read_record, write_record};
 use super::store_waits::{run_while_leading, wait_for_change};
 use crate::maintenance::update_window::read_installed_update;
 
-const RECORD_STORE_KEY: &str = "/bramble/notifications";
 /// The path on the kubelet's port.
 const OUTAGE_REPORT_PATH: &str = "/machine/outage";
-/// Each list of problems costs a TLS handshake with each node.
-const PROBLEM_POLL_INTERVAL: Duration = Duration::from_secs(30);
-const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// For the report of another node, and for a write to the store.
+/// For the report of another node.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A fault that this part reports.
-struct NotifierFault {
-    reason: &'static str,
-    summary: &'static str,
-    next_step: &'static str,
+/// Leaves out the texts of libraries, which can quote a server's certificate. Users see faults without signing in.
+fn describe_failure(
+    kind: ProblemKind,
+    summary: &str,
+    set_url: RemedyCommand,
+    error: &DeliveryError,
+) -> ObjectFault {
+    let cause = match error {
+        DeliveryError::Connection(_) => "the connection to the server has failed".to_owned(),
+        error => error.to_string(),
+    };
+    let remedy = Remedy::new()
+        .advise("Check the internet connection and the server")
+        .run("If the URL has changed, set the new URL", set_url);
+    ObjectFault::of_cluster(kind).with_explanation(format!("{summary}: {cause}.")).with_remedy(remedy)
 }
 
-const DELIVERY_FAULT: NotifierFault = NotifierFault {
-    reason: "NotificationsFailing",
-    summary: "Notifications cannot be sent",
-    next_step: "Check the internet connection and the server, or set another URL with `kube-config notify -`.",
-};
-const HEARTBEAT_FAULT: NotifierFault = NotifierFault {
-    reason: "HeartbeatFailing",
-    summary: "The heartbeat cannot be sent",
-    next_step: "Check the internet connection and the server, or set another URL with `kube-config notify --heartbeat -`.",
-};
-const SETTINGS_FAULT: NotifierFault = NotifierFault {
-    reason: "NotificationSettingsInvalid",
-    summary: "The Secret kube-system/bramble-notifications is invalid, so notifications are off",
-    next_step: "Set the URL again with `kube-config notify -`.",
-};
+fn set_url_command() -> RemedyCommand {
+    RemedyCommand::new("kube-config notify").input(OwnerInput::NotificationUrl)
+}
 
-impl NotifierFault {
-    fn is_cause_of(&self, problem: &ListedProblem) -> bool {
-        problem.key.reason == self.reason
-    }
+fn delivery_fault(error: &DeliveryError) -> ObjectFault {
+    describe_failure(
+        ProblemKind::NotificationsFailing,
+        "Notifications cannot be sent",
+        set_url_command(),
+        error,
+    )
+}
 
-    /// `cause` continues the summary.
-    fn describe(&self, cause: &str) -> ObjectFault {
-        ObjectFault {
-            reason: self.reason.to_owned(),
-            explanation: format!("{}{cause}.", self.summary),
-            next_step: self.next_step.to_owned(),
-            ..ObjectFault::default()
-        }
-    }
+fn heartbeat_fault(error: &DeliveryError) -> ObjectFault {
+    let set_url = RemedyCommand::new("kube-config notify --heartbeat").input(OwnerInput::HeartbeatUrl);
+    describe_failure(ProblemKind::HeartbeatFailing, "The heartbeat cannot be sent", set_url, error)
+}
 
-    /// Leaves out the texts of libraries, which can quote a server's certificate. Users see faults without signing in.
-    fn describe_failure(&self, error: &DeliveryError) -> ObjectFault {
-        match error {
-            DeliveryError::Connection(_) => self.describe(": the connection to the server has failed"),
-            error => self.describe(&format!(": {error}")),
-        }
-    }
+fn settings_fault() -> ObjectFault {
+    ObjectFault::of_cluster(ProblemKind::NotificationSettingsInvalid)
+        .with_explanation(
+            "The Secret kube-system/bramble-notifications is invalid, so notifications are off.",
+        )
+        .with_remedy(Remedy::new().run("Set the URL again", set_url_command()))
 }
 
 /// Whether the problem says that messages or heartbeats are not sent.
 pub fn is_notifier_problem(problem: &ListedProblem) -> bool {
-    [DELIVERY_FAULT, HEARTBEAT_FAULT, SETTINGS_FAULT].iter().any(|fault| fault.is_cause_of(problem))
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredNotificationRecord {
-    destination: u32,
-    record: NotificationRecord,
+    use ProblemKind::{HeartbeatFailing, NotificationSettingsInvalid, NotificationsFailing};
+    let kind = ProblemKind::from_reason(&problem.key.reason);
+    !problem.is_unconfirmed
+        && matches!(kind, Some(HeartbeatFailing | NotificationSettingsInvalid | NotificationsFailing))
 }
 
 /// What this node answers when another node finds no leader. Clones share it.
@@ -107,40 +100,18 @@ impl OwnOutageReport {
     }
 }
 
-/// The time of the state machines. Tests with nodes make it run faster.
-#[derive(Clone, Copy)]
-pub struct NotifierClock {
-    origin: Instant,
-    speed: u32,
-}
-
-impl NotifierClock {
-    pub fn start() -> Self {
-        let speed = std::env::var("BRAMBLE_NOTIFY_SPEED").ok().and_then(|text| text.parse().ok());
-        Self { origin: Instant::now(), speed: speed.unwrap_or(1).max(1) }
-    }
-
-    fn now(self) -> Duration {
-        self.origin.elapsed() * self.speed
-    }
-
-    async fn sleep(self, duration: Duration) {
-        sleep(duration / self.speed).await;
-    }
-}
-
 pub struct NotifierTask {
     /// The replica with readable Secrets.
     pub kv: Arc<dyn Kv>,
     pub store_status: watch::Receiver<StoreStatus>,
     pub raft_status: watch::Receiver<RaftStatus>,
-    pub problems: ProblemFinder,
+    pub ledger: LedgerService,
     pub members: MemberClient,
     pub faults: ObjectFaultRegistry,
     pub own_report: OwnOutageReport,
     /// While this node has reported an outage but not its end, the file has the id of the destination.
     pub outage_file: PathBuf,
-    pub clock: NotifierClock,
+    pub clock_origin: Instant,
 }
 
 impl NotifierTask {
@@ -158,7 +129,7 @@ impl NotifierTask {
                         self.run_as_leader(settings.as_ref())
                     });
                     tokio::join!(lead, self.report_outages(destination));
-                } else if self.kv.get(RECORD_STORE_KEY).is_some() {
+                } else if self.kv.get(StoredNotificationRecord::STORE_KEY).is_some() {
                     // This succeeds only on the leader.
                     self.write_record(None).await;
                 }
@@ -180,33 +151,34 @@ impl NotifierTask {
                 let problems = self.report_problems(destination.as_ref());
                 tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
             }
-            None => reporter.set([SETTINGS_FAULT.describe("")]),
+            None => reporter.set([settings_fault()]),
         }
         pending().await
     }
 
     async fn report_problems(&self, destination: Option<&NotificationDestination>) {
         let Some(destination) = destination else { return };
-        let stored = self.kv.get(RECORD_STORE_KEY);
-        let stored =
-            stored.and_then(|stored| serde_json::from_slice::<StoredNotificationRecord>(&stored.value).ok());
+        let stored = read_record::<StoredNotificationRecord>(&*self.kv, StoredNotificationRecord::STORE_KEY);
         let record = stored.filter(|stored| stored.destination == destination.id).map(|stored| stored.record);
         if record.is_none() {
             self.write_record(Some((destination, &NotificationRecord::default()))).await;
         }
-        let mut notifier = ProblemNotifier::new(record.unwrap_or_default(), self.clock.now());
+        let mut notifier = ProblemNotifier::new(record.unwrap_or_default(), self.now());
         let reporter = self.faults.add_reporter(Duration::ZERO);
         loop {
-            let mut list = self.problems.list().await;
-            // A message about this problem could only arrive after its end.
-            list.problems.retain(|problem| !DELIVERY_FAULT.is_cause_of(problem));
             if let Some(update) = read_installed_update(&*self.kv) {
                 notifier.observe_update(update.time.as_second(), &update.message);
             }
-            if let Some(notification) = notifier.observe(&list, self.clock.now()) {
+            let muted_ids = self.ledger.read_muted_ids();
+            let notification =
+                self.ledger.with_ledger(|ledger| notifier.observe(ledger, &muted_ids, self.now()));
+            if let Some(notification) = notification.flatten() {
                 let result = deliver(destination, &notification).await;
-                notifier.record_delivery(result.is_ok(), self.clock.now());
-                reporter.set(result.err().map(|error| DELIVERY_FAULT.describe_failure(&error)));
+                notifier.record_delivery(result.is_ok(), self.now());
+                reporter.set(result.as_ref().err().map(delivery_fault));
+                if let Err(DeliveryError::RateLimited { retry_after }) = result {
+                    notifier.postpone_until(self.now() + retry_after);
+                }
             } else if !notifier.has_waiting_changes() {
                 reporter.set([]);
             }
@@ -215,34 +187,32 @@ impl NotifierTask {
             {
                 notifier.mark_saved();
             }
-            self.clock.sleep(PROBLEM_POLL_INTERVAL).await;
+            sleep(scale_problem_delay(POLL_INTERVAL)).await;
         }
     }
 
     /// Stores or deletes the record, and returns whether that succeeded. Such a write also follows each change of the
     /// destination: a node that restarts without a leader applies only the writes that are followed by another.
     async fn write_record(&self, record: Option<(&NotificationDestination, &NotificationRecord)>) -> bool {
-        let write = async {
-            let stored = record.map(|(destination, record)| StoredNotificationRecord {
-                destination: destination.id,
-                record: record.clone(),
-            });
-            let value = stored.as_ref().map(serde_json::to_vec).transpose()?.map(Into::into);
-            let write = KvWrite { key: RECORD_STORE_KEY.to_owned(), precondition: Precondition::Any, value };
-            anyhow::Ok(timeout(PEER_TIMEOUT, self.kv.commit(Txn { writes: vec![write] })).await??)
-        };
-        write
-            .await
-            .inspect_err(|error| tracing::debug!(%error, "cannot write record of notifications"))
-            .is_ok()
+        let stored = record.map(|(destination, record)| StoredNotificationRecord {
+            destination: destination.id,
+            record: record.clone(),
+        });
+        write_record(&*self.kv, StoredNotificationRecord::STORE_KEY, stored).await
+    }
+
+    /// The time of the state machines. Tests with nodes make it run faster.
+    fn now(&self) -> Duration {
+        self.clock_origin.elapsed() * problem_clock_speed()
     }
 
     async fn send_heartbeats(&self, url: Option<&SecretUrl>) {
         let Some(url) = url else { return };
         let reporter = self.faults.add_reporter(Duration::ZERO);
         loop {
-            let (result, ()) = tokio::join!(send_heartbeat(url), self.clock.sleep(HEARTBEAT_INTERVAL));
-            reporter.set(result.err().map(|error| HEARTBEAT_FAULT.describe_failure(&error)));
+            let (result, ()) =
+                tokio::join!(send_heartbeat(url), sleep(scale_problem_delay(HEARTBEAT_INTERVAL)));
+            reporter.set(result.as_ref().err().map(heartbeat_fault));
         }
     }
 
@@ -252,17 +222,17 @@ impl NotifierTask {
         let saved_id = sys::run_blocking(move || state_file::load_json::<Option<u32>>(&file)).await;
         let mut is_saved_as_announced = saved_id.ok().flatten().flatten() == Some(destination.id);
         let mut notifier =
-            OutageNotifier::new(self.members.own_name.clone(), is_saved_as_announced, self.clock.now());
+            OutageNotifier::new(self.members.own_name.clone(), is_saved_as_announced, self.now());
         loop {
             let RaftStatus { leader, voters, .. } = self.raft_status.borrow().clone();
-            let mut notification = notifier.observe(leader.is_some(), self.clock.now());
+            let mut notification = notifier.observe(leader.is_some(), self.now());
             let can_send = self.is_in_raft_group();
             if can_send && notifier.needs_reports() {
                 notification = notifier.decide(&self.fetch_outage_reports().await, &voters);
             }
             if let Some(notification) = notification {
                 let result = deliver(destination, &notification).await;
-                notifier.record_delivery(result.is_ok(), self.clock.now());
+                notifier.record_delivery(result.is_ok(), self.now());
             }
             let report = OutageReport { can_send, ..notifier.report() };
             *self.own_report.0.lock() = report;
@@ -274,7 +244,7 @@ impl NotifierTask {
                     tracing::warn!(%error, "cannot save that outage was reported");
                 }
             }
-            self.clock.sleep(OUTAGE_POLL_INTERVAL).await;
+            sleep(scale_problem_delay(POLL_INTERVAL)).await;
         }
     }
 

@@ -2,10 +2,11 @@
 //! status pages.
 
 mod cluster_parts;
+mod outcome_parts;
 mod workload_parts;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -18,6 +19,7 @@ use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::state::member_roster::MemberRoster;
 use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
+use cluster::join::ClusterSettings;
 use cluster::raft_status::RaftStatus;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
@@ -29,10 +31,12 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
 use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
+use crate::maintenance::ledger::LedgerService;
 use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
 use crate::networking::ingress_supervisor::IngressSupervisor;
+use crate::networking::node_address::is_address_in_ranges;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
@@ -53,6 +57,10 @@ const API_READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The running services of a node.
 pub struct RunningNode {
     pub state: NodeMembershipState,
+    /// True if the node has started without a pod network, because its address is in the cluster's ranges.
+    pub is_address_in_ranges: bool,
+    /// Set when the cluster has other address ranges than `state`.
+    pub new_ranges: Arc<OnceLock<ClusterSettings>>,
     /// The local replica of the cluster's state.
     pub store: Store,
     /// The state of Raft as far as this node knows it.
@@ -103,6 +111,7 @@ impl RunningNode {
             state,
             restart_request,
         } = start_config;
+        let is_address_in_ranges = is_address_in_ranges(&state);
         let control_plane_config = bramble_control_plane::ControlPlaneConfig {
             settings: config.control_plane_settings(),
             files: &files,
@@ -139,6 +148,8 @@ impl RunningNode {
         starter.start_floating_addresses(&raft_status);
         starter.start_membership_check();
         starter.start_incarnation_tasks(restart_request.clone());
+        let new_ranges = starter.start_range_watch(restart_request.clone());
+        starter.start_address_checks()?;
         let state_fetcher = starter.start_state_copies();
         starter.start_member_record_updates();
         starter.start_recovery_event();
@@ -149,15 +160,15 @@ impl RunningNode {
         let service_connections = starter.detect_service_connections().await;
         let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress();
-        let (pod_network, client_address_networks) =
+        let (pod_network, client_address_networks, pod_path_prober) =
             starter.start_pod_network(site_ports, &raft_status, restart_request).await?;
         starter.start_pod_gate(&pod_network);
+        let ledger = LedgerService::new(&plane, &raft_status);
         let (health_check, machine_report) =
-            starter.create_health_check(&pod_network, &metrics, &raft_status);
-        let pod_path_prober = PodPathProber::new(pod_network.clone(), plane.members.clone());
+            starter.create_health_check(&pod_network, &metrics, &raft_status, ledger.clone());
         let node_routes = machine_report.into_router().merge(pod_path_prober.clone().router());
         let outage_report = OwnOutageReport::default();
-        let node_routes = node_routes.merge(outage_report.clone().into_router());
+        let node_routes = node_routes.merge(outage_report.clone().into_router()).merge(ledger.router());
         let node_routes = node_routes.merge(settings_report_router(settings.clone()));
         let usage =
             UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
@@ -178,14 +189,18 @@ impl RunningNode {
         );
         let address_section = starter.start_settings(backups.clone())?;
         starter.start_upgrader();
+        starter.start_outcome_reports(&kubelet, &metrics);
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
-        starter.start_notifier(problems.clone(), outage_report, &raft_status);
+        starter.spawner.spawn_until_shutdown(ledger.clone().run(problems.clone()));
+        starter.start_notifier(ledger, outage_report, &raft_status);
         starter.start_update_window(problems.clone(), backups.clone(), state_fetcher.clone(), &raft_status);
 
         stop_on_error.disarm();
         Ok(Self {
+            is_address_in_ranges,
             state,
+            new_ranges,
             store: plane.store.clone(),
             raft_status,
             roster: plane.roster.clone(),
@@ -317,6 +332,10 @@ struct NodeStarter<'a> {
 
 impl NodeStarter<'_> {
     fn start_pod_gate(&self, pod_network: &NodePodNetwork) {
+        // The fault of the overlap says why services do not work.
+        if is_address_in_ranges(self.state) {
+            return self.spawner.faults.clear(machine_monitor::ProblemKind::ServicesBehind);
+        }
         let progress = self.progress.clone();
         let catch_up = move |timeout| {
             let progress = progress.clone();

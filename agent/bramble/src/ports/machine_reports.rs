@@ -1,5 +1,5 @@
 //! Exchanges the state of machines between nodes, for the status pages. A node requests the reports of the others from
-//! their kubelets' ports, and only while a user views its pages or checks its health. Nothing is written to the cluster's state.
+//! their kubelets' ports, and only while it leads, or while a user views its pages or checks its health.
 
 use std::sync::Arc;
 
@@ -7,7 +7,11 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::peers::member_client::MemberClient;
 use dashboard::MachineReportSource;
+use futures::future::BoxFuture;
 use machine_monitor::{MachineMonitor, MachineReport, NodeFault, ObjectFaultRegistry};
+use problem_ledger::LedgerReport;
+
+use crate::outcomes::restarts::AgentRun;
 
 /// The path on the kubelet's port.
 pub const MACHINE_REPORT_PATH: &str = "/machine";
@@ -22,7 +26,12 @@ pub struct OwnMachineReport {
 
 impl OwnMachineReport {
     async fn read(&self) -> MachineReport {
-        let report = self.monitor.report().await;
+        let report = MachineReport {
+            unjudged_reasons: self.object_faults.list_unjudged_reasons(),
+            agent_uptime_seconds: AgentRun::current().map(|run| run.started_at.elapsed().as_secs()),
+            unclean_boot_id: AgentRun::current().and_then(|run| run.unclean_boot_id.clone()),
+            ..self.monitor.report().await
+        };
         let registry = self.object_faults.clone();
         let object_faults = sys::run_blocking(move || registry.list()).await;
         MachineReport { faults: (self.list_faults)(), object_faults, ..report }
@@ -42,12 +51,17 @@ impl OwnMachineReport {
 pub struct MachineReportCollector {
     pub own_report: OwnMachineReport,
     pub members: MemberClient,
+    pub fetch_ledger: Box<dyn Fn() -> BoxFuture<'static, LedgerReport> + Send + Sync>,
 }
 
 #[async_trait::async_trait]
 impl MachineReportSource for MachineReportCollector {
     fn node_names(&self) -> Vec<String> {
         self.members.roster.get().iter().map(|member| member.name.clone()).collect()
+    }
+
+    async fn fetch_ledger(&self) -> LedgerReport {
+        (self.fetch_ledger)().await
     }
 
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport> {
@@ -141,7 +155,11 @@ mod tests {
             tls: Arc::new(client_tls),
             kubelet_port,
         };
-        let reports = MachineReportCollector { own_report, members };
+        let reports = MachineReportCollector {
+            own_report,
+            members,
+            fetch_ledger: Box::new(|| Box::pin(std::future::pending())),
+        };
         let report = reports.fetch_report("node1").await.unwrap();
         assert!(report.amounts.disk_bytes > Some(0));
         assert_eq!(report.faults, [fault()]);

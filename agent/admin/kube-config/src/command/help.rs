@@ -6,11 +6,22 @@ use crate::output::table::align_columns;
 
 /// The commands under their headings, in the order of `--help`.
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Inspect", &["info", "check", "services", "support-bundle"]),
+    ("Inspect", &["info", "mute", "unmute", "check", "services", "support-bundle"]),
     ("Nodes", &["enable-master", "enable-worker", "disable-node", "token", "revoke-node"]),
     ("Applications", &["kubeconfig", "addons", "enable-addon", "disable-addon", "image", "load"]),
     ("Data", &["volume", "auto-backup", "backup", "restore"]),
-    ("Cluster", &["cluster-address", "address-pool", "notify", "upgrade", "rotate-keys", "rotate-ca"]),
+    (
+        "Cluster",
+        &[
+            "cluster-address",
+            "address-pool",
+            "change-ranges",
+            "notify",
+            "upgrade",
+            "rotate-keys",
+            "rotate-ca",
+        ],
+    ),
     ("This machine", &["install", "uninstall", "data-disk", "hardware", "first-boot", "completion"]),
 ];
 

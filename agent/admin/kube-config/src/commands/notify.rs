@@ -1,9 +1,9 @@
-//! `kube-config notify`.
+//! `kube-config notify`, `mute` and `unmute`.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use agent_socket::{NotificationFormat, NotifyRequest};
+use agent_socket::{MuteRequest, NotificationFormat, NotifyRequest};
 use anyhow::{Context, Result};
 use clap::Args;
 
@@ -57,6 +57,28 @@ pub async fn run(args: &NotifyArgs, socket: &Path, json: bool) -> Result<()> {
         println!("A heartbeat is sent to {server} every minute");
     }
     status.failures.iter().for_each(|failure| println!("problem: {failure}"));
+    Ok(())
+}
+
+pub async fn mute(id: Option<String>, socket: &Path, json: bool) -> Result<()> {
+    print_muted_ids(&post_to_agent(socket, &id.map_or(MuteRequest::List, MuteRequest::Mute)).await?, json)
+}
+
+pub async fn unmute(id: String, socket: &Path, json: bool) -> Result<()> {
+    print_muted_ids(&post_to_agent(socket, &MuteRequest::Unmute(id)).await?, json)
+}
+
+fn print_muted_ids(ids: &[String], json: bool) -> Result<()> {
+    if json {
+        print_json(&ids)?;
+    } else if ids.is_empty() {
+        println!("No problem is muted");
+    } else {
+        println!(
+            "These problems are not sent until you type `kube-config unmute ID`, even if they get worse:"
+        );
+        ids.iter().for_each(|id| println!("  {}", id.escape_debug()));
+    }
     Ok(())
 }
 

@@ -73,7 +73,7 @@ impl StatusInputs<'_> {
     }
 
     fn values_of_leader(&self) -> SettingValues {
-        let mut values = self.record.spec.select(|field| field == "timeZone");
+        let mut values = self.record.spec.select(|field| matches!(field, "mutedProblems" | "timeZone"));
         let own_values =
             self.nodes.get(self.leader).and_then(NodeAnswer::report).map(|report| &report.in_effect);
         for part in self.record.working_copies.values().chain(own_values) {

@@ -1,7 +1,7 @@
 //! Starts the parts of a node that concern its membership in the cluster, and the cluster's state and images.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bramble_control_plane::membership::api::MemberUpdate;
 use bramble_control_plane::membership::member_sync::{self, MemberUpdateReporter};
@@ -11,16 +11,19 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
+use cluster::join::ClusterSettings;
 use cluster::raft_status::RaftStatus;
 use cluster_settings::SettingsSection;
 use floating_address::AddressSection;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
-use crate::maintenance::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
+use crate::maintenance::ledger::LedgerService;
+use crate::maintenance::notifier::{NotifierTask, OwnOutageReport};
 use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
 use crate::networking::floating_addresses::FloatingAddressTask;
+use crate::networking::node_address::{report_duplicate_address, report_range_overlap};
 use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
@@ -115,6 +118,29 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(successor_follower.run());
     }
 
+    pub(super) fn start_range_watch(&self, restart_request: Arc<Notify>) -> Arc<OnceLock<ClusterSettings>> {
+        let (client, own) = (self.plane.range_client(), self.state.settings.clone());
+        let new_ranges = Arc::new(OnceLock::new());
+        let result = new_ranges.clone();
+        self.spawner.spawn_until_shutdown(async move {
+            let settings = client.wait_for_other_ranges(&own).await;
+            result.get_or_init(|| settings);
+            restart_request.notify_one();
+        });
+        new_ranges
+    }
+
+    pub(super) fn start_address_checks(&self) -> anyhow::Result<()> {
+        let (address, faults) = (self.state.address()?, self.spawner.faults);
+        self.spawner.spawn_until_shutdown(report_range_overlap(
+            address,
+            self.state.settings.clone(),
+            faults.clone(),
+        ));
+        self.spawner.spawn_until_shutdown(report_duplicate_address(address, faults.clone()));
+        Ok(())
+    }
+
     pub(super) fn start_state_copies(&self) -> StateFetcher {
         let state_fetcher = StateFetcher {
             store: self.plane.store.clone(),
@@ -169,7 +195,10 @@ impl NodeStarter<'_> {
                 (self.config.data_dir.join("static"), ManifestDirectoryKind::StaticCharts),
             ] {
                 let (node_name, access) = (self.state.member.name.clone(), self.plane.administrator_access());
-                self.spawner.spawn_until_shutdown(ManifestDirectory { path, kind, node_name, access }.run());
+                self.spawner.spawn_until_shutdown(
+                    ManifestDirectory { path, kind, node_name, access }
+                        .run(self.spawner.faults.objects.clone()),
+                );
             }
         }
     }
@@ -236,7 +265,7 @@ impl NodeStarter<'_> {
 
     pub(super) fn start_notifier(
         &self,
-        problems: dashboard::ProblemFinder,
+        ledger: LedgerService,
         own_report: OwnOutageReport,
         raft_status: &watch::Receiver<RaftStatus>,
     ) {
@@ -244,12 +273,12 @@ impl NodeStarter<'_> {
             kv: Arc::new(self.plane.cluster_keys.kv.clone()),
             store_status: self.plane.store.status(),
             raft_status: raft_status.clone(),
-            problems,
+            ledger,
             members: self.plane.members.clone(),
             faults: self.spawner.faults.objects.clone(),
             own_report,
             outage_file: self.config.data_dir.join("reported-outage.json"),
-            clock: NotifierClock::start(),
+            clock_origin: std::time::Instant::now(),
         };
         self.spawner.spawn_until_shutdown(task.run());
     }

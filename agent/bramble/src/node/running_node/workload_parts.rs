@@ -19,16 +19,19 @@ use tokio::sync::{Notify, watch};
 use upgrade::{NodeUpgrader, run_update_checks};
 
 use super::NodeStarter;
+use crate::maintenance::ledger::LedgerService;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
 use crate::networking::ingress_rules;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
+use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::unreachable_nodes;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
+use crate::node::self_test::NodeSelfTest;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
@@ -57,7 +60,7 @@ impl NodeStarter<'_> {
         site_ports: watch::Receiver<SitePorts>,
         raft_status: &watch::Receiver<RaftStatus>,
         restart_request: Arc<Notify>,
-    ) -> Result<(NodePodNetwork, ClientAddressNetworks)> {
+    ) -> Result<(NodePodNetwork, ClientAddressNetworks, Arc<PodPathProber>)> {
         let settings = &self.state.settings;
         let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
             &self.state.member.name,
@@ -110,6 +113,8 @@ impl NodeStarter<'_> {
             self.progress.ingress_rules.clone(),
             self.spawner.faults.clone(),
         ));
+        let other_nodes = pod_network_controller.subscribe_to_other_nodes();
+        let prober = self.start_pod_path_prober(&pod_network, other_nodes, raft_status);
         if let Some(saved_range) = self.state.pod_cidr {
             self.spawner.spawn_until_shutdown(request_restart_for_new_pod_range(
                 saved_range,
@@ -123,7 +128,7 @@ impl NodeStarter<'_> {
             self.watch_health.clone(),
             self.spawner.faults.clone(),
         ));
-        Ok((pod_network, client_address_receiver))
+        Ok((pod_network, client_address_receiver, prober))
     }
 
     pub(super) fn create_health_check(
@@ -131,6 +136,7 @@ impl NodeStarter<'_> {
         pod_network: &NodePodNetwork,
         metrics: &NodeMetrics,
         raft_status: &watch::Receiver<RaftStatus>,
+        ledger: LedgerService,
     ) -> (NodeHealthCheck, OwnMachineReport) {
         let own_faults = OwnFaults {
             registry: self.spawner.faults.clone(),
@@ -145,6 +151,7 @@ impl NodeStarter<'_> {
         };
         let machine_reports = Arc::new(MachineReportCollector {
             own_report: own_report.clone(),
+            fetch_ledger: Box::new(move || Box::pin(ledger.clone().fetch_report())),
             members: self.plane.members.clone(),
         });
         let (client, raft_status) = (self.plane.client.clone(), raft_status.clone());
@@ -164,9 +171,18 @@ impl NodeStarter<'_> {
         let kubelet_server = Kubelet::new(
             kubelet::KubeletConfig { secondary_address, ..self.kubelet_config()? },
             self.client.clone(),
-            runtime,
+            runtime.clone(),
             Arc::new(pod_network.clone()),
         );
+        let self_test = NodeSelfTest {
+            config: self.config.clone(),
+            kubelet: kubelet_server.clone(),
+            runtime,
+            network: pod_network.clone(),
+            store_status: self.plane.store.status(),
+            faults: self.spawner.faults.clone(),
+        };
+        self.spawner.spawn_until_shutdown(self_test.start());
         let authorizer = kubelet_port::KubeletAuthorizer {
             client: self.client.clone(),
             node_name: self.state.member.name.clone(),
@@ -404,6 +420,7 @@ impl NodeStarter<'_> {
             devices: self.config.device_settings()?,
             pod_swap: self.config.pod_swap,
             allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
+            object_faults: self.spawner.faults.objects.clone(),
             static_pod_path: Some(self.config.static_pod_path.clone())
                 .filter(|path| !path.as_os_str().is_empty()),
             ..kubelet::KubeletConfig::default()

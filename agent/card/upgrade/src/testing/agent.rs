@@ -164,5 +164,5 @@ pub(crate) fn list_of(problems: &[(&str, UpdateImpact)]) -> ProblemList {
         update_impact,
         ..ListedProblem::default()
     });
-    ProblemList { problems: problems.collect(), is_complete: true, silent_nodes: Vec::new() }
+    ProblemList { problems: problems.collect(), is_complete: true, ..ProblemList::default() }
 }

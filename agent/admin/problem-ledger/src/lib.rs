@@ -1,0 +1,21 @@
+//! Remembers the problems of a cluster until they have ended, and keeps the history of 30 days.
+//!
+//! ```text
+//!     rules ──▶ LedgerReport::apply_to ──▶ list of problems ──▶ page, info, notifications, update window
+//!                      ▲                          │
+//!                      └───── ProblemLedger ◀─────┘ only on the leader
+//! ```
+//!
+//! The rules see only the present, so a problem also leaves their result when its reporter restarts or its pod is replaced.
+//! The leader's [`ProblemLedger`] opens each problem that lasts, and closes it only after the thing has worked for a while.
+//!
+//! **Invariants:** the crate does no I/O and reads no clock; the [`LedgerRecord`] has a limited size, and has to be written
+//! only when something begins or ends; the wall clock decides nothing but the times in the history.
+
+mod history;
+mod ledger;
+mod report;
+
+pub use history::{ClockReading, ClusterFact};
+pub use ledger::{LedgerRecord, ProblemLedger};
+pub use report::{LedgerReport, RecoveryEvidence};

@@ -1,0 +1,56 @@
+//! Starts the tasks that report what does not work on this node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use cluster::raft_status::RaftStatus;
+use kubelet::Kubelet;
+use tokio::sync::watch;
+
+use super::NodeStarter;
+use crate::networking::pod_network::NodePodNetwork;
+use crate::networking::pod_paths::PodPathProber;
+use crate::networking::unreachable_nodes::MonitoredNode;
+use crate::outcomes::free_space::{report_disk_space, report_volume_space};
+use crate::outcomes::outside_names::report_outside_names;
+use crate::outcomes::pod_reachability::PodReachability;
+use crate::outcomes::restarts::{report_agent_restarts, report_process_restarts};
+use crate::ports::status_pages::NodeMetrics;
+
+impl NodeStarter<'_> {
+    pub(super) fn start_outcome_reports(&self, kubelet: &Arc<Kubelet>, metrics: &NodeMetrics) {
+        let (spawner, config) = (&self.spawner, self.config);
+        let (node, faults) = (|| self.state.member.name.clone(), || spawner.faults.objects.clone());
+        spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
+        spawner.spawn_until_shutdown(report_volume_space(kubelet.clone(), config.data_dir.clone(), faults()));
+        let dns_address = SocketAddr::new(self.state.settings.dns_service_ip().into(), 53);
+        let names = report_outside_names(node(), config.clone(), dns_address, metrics.dns.clone(), faults());
+        spawner.spawn_until_shutdown(names);
+        spawner.spawn_until_shutdown(report_agent_restarts(node(), faults()));
+        let (proxy, ingress) = (metrics.proxy.clone(), self.progress.ingress.clone());
+        spawner.spawn_until_shutdown(ingress.clone().report_faults(faults()));
+        let crashes = move || proxy.forwarder_crashes.get();
+        spawner.spawn_until_shutdown(report_process_restarts(node(), "forwarder", crashes, faults()));
+        let crashes = move || ingress.crashes.get();
+        spawner.spawn_until_shutdown(report_process_restarts(node(), "ingress process", crashes, faults()));
+    }
+
+    pub(super) fn start_pod_path_prober(
+        &self,
+        network: &NodePodNetwork,
+        other_nodes: watch::Receiver<Vec<MonitoredNode>>,
+        raft_status: &watch::Receiver<RaftStatus>,
+    ) -> Arc<PodPathProber> {
+        let prober = PodPathProber::new(network.clone(), self.plane.members.clone());
+        let reachability = PodReachability {
+            node_name: self.state.member.name.clone(),
+            network: network.clone(),
+            prober: prober.clone(),
+            other_nodes,
+            raft_status: raft_status.clone(),
+            kubelet_port: self.config.kubelet_port,
+        };
+        self.spawner.spawn_until_shutdown(reachability.run(self.spawner.faults.objects.clone()));
+        prober
+    }
+}
