@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use agent_socket::ProgressReporter;
-use api_client::{ApiClient, ApiError};
+use api_client::{ApiClient, ApiError, escape_object_name};
 use http::Method;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use resources::{array_at, str_at};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -18,8 +17,6 @@ pub(crate) const FIELD_MANAGER: &str = "bramble-restore";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// For conflicts with controllers, and for the end of a deletion.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The names of roles can contain almost any character.
-const ESCAPED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b':');
 
 fn collection_path(api_version: &str, namespace: &str, plural: &str) -> String {
     let root = if api_version.contains('/') { "apis" } else { "api" };
@@ -57,7 +54,7 @@ impl ObjectRequests<'_> {
     async fn send(&self, method: Method, object: &StateObject, options: &str, body: &Value) -> Result<Value> {
         let mut path = collection_path(object.text("/apiVersion"), &object.key.namespace, &object.key.plural);
         if method != Method::POST {
-            path = format!("{path}/{}", utf8_percent_encode(&object.key.name, ESCAPED_IN_NAME));
+            path = format!("{path}/{}", escape_object_name(&object.key.name));
         }
         let result =
             self.send_to_path(method, format!("{path}?fieldManager={FIELD_MANAGER}{options}"), body).await;

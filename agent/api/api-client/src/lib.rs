@@ -37,7 +37,7 @@ pub use events::recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use kubeconfig::{KubeconfigError, client_from_kubeconfig};
 pub use raw_resource::RawResourceApi;
-pub use resource::{ResourceApi, resource_version_number};
+pub use resource::{ResourceApi, escape_object_name, resource_version_number};
 pub use watch_progress::{Checkpoint, ProgressEntry, WatchProgress};
 pub use watch_response::{EventLines, decode_watch_event};
 

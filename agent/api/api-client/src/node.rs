@@ -27,3 +27,21 @@ pub fn load_balancer_addresses(node: &Node) -> impl Iterator<Item = &str> {
         node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL));
     ready_node_addresses(node).filter(move |_| !is_excluded)
 }
+
+/// The type of a condition that a node has after it has failed its self-test. Such a node stays ready, because its running
+/// pods and its addresses still work, and it can send its volumes.
+pub const SELF_TEST_FAILED_CONDITION: &str = "SelfTestFailed";
+/// The reason of that condition if the node cannot write to its disk.
+pub const DISK_FAILED_REASON: &str = "DiskFailed";
+
+/// Returns the condition of a ready node that cannot start pods.
+pub fn failed_self_test(node: &Node) -> Option<&NodeCondition> {
+    let ready = node_condition(node, "Ready").filter(|ready| ready.status == "True")?;
+    // After a rollback, the node no longer updates the condition.
+    node_condition(node, SELF_TEST_FAILED_CONDITION)
+        .filter(|failed| failed.status == "True" && failed.last_heartbeat_time == ready.last_heartbeat_time)
+}
+
+pub fn has_failed_disk(node: &Node) -> bool {
+    failed_self_test(node).is_some_and(|condition| condition.reason.as_deref() == Some(DISK_FAILED_REASON))
+}

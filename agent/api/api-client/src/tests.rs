@@ -59,6 +59,8 @@ async fn api_methods_send_the_expected_requests() {
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
     maps.get("a").await.unwrap();
     check(&format!("GET {path}/a"), "", Value::Null);
+    maps.get("a b:c?d#e").await.unwrap();
+    check(&format!("GET {path}/a%20b:c%3Fd%23e"), "", Value::Null);
     maps.list(&ListParams::default().fields("x=y").limit(2)).await.unwrap();
     check(&format!("GET {path}?&fieldSelector=x%3Dy&limit=2"), "", Value::Null);
     maps.create(&map).await.unwrap();
