@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, ListParams, Preconditions};
 use resources::rules::storage::pod_claim_names;
-use volume_rules::{LocalVolume, VolumeSurvey};
+use volume_rules::{LocalVolume, VolumeSurvey, add_related_claims};
 
 use super::VolumeCommand;
 use super::inventory::{ClaimedVolume, SurveyQuery, list_nodes, list_volumes, survey_nodes};
@@ -39,20 +39,6 @@ pub async fn delete_pods_of_claim(client: &ApiClient, claim: &str) -> Result<(),
     Ok(())
 }
 
-/// Appends the claims that share a pod with one of `names`, also through further claims.
-fn add_related_claims<'a>(names: &mut Vec<&'a str>, pods: &'a [Pod]) {
-    let mut index = 0;
-    while let Some(&known) = names.get(index) {
-        let users = pods.iter().filter(|pod| pod_claim_names(pod).any(|name| name == known));
-        for name in users.flat_map(pod_claim_names) {
-            if !names.contains(&name) {
-                names.push(name);
-            }
-        }
-        index += 1;
-    }
-}
-
 /// Returns the nodes on which an application has data or will get it, the best first.
 fn rank_nodes<'a>(volumes: &[&'a LocalVolume], survey: &'a VolumeSurvey) -> Vec<&'a str> {
     let directories = volumes.iter().filter_map(|volume| Some(&survey.find_directory(volume)?.node));
@@ -68,7 +54,8 @@ impl VolumeCommand<'_> {
         let pods = list_unfinished_pods(&ResourceApi::namespaced(self.client.clone(), namespace)).await;
         let pods = pods.context("cannot list the pods")?;
         let mut names: Vec<&str> = claims.iter().map(|claim| claim.name.as_str()).collect();
-        add_related_claims(&mut names, &pods);
+        let groups = Vec::from_iter(pods.iter().map(|pod| pod_claim_names(pod).collect()));
+        add_related_claims(&mut names, &groups);
         let position = |owner: &ClaimedVolume| names.iter().position(|name| *name == owner.claim.name);
         let mut volumes = list_volumes(&self.client).await?;
         volumes.retain(|owner| {
@@ -126,24 +113,5 @@ impl VolumeCommand<'_> {
                  volumes to one node"
             )
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn claims_are_related_through_a_chain_of_pods() {
-        let pods = [["c", "d"], ["x", "y"], ["b", "c"], ["a", "b"]].map(|claims| {
-            let volumes =
-                claims.map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-            serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}})).unwrap()
-        });
-        let mut names = vec!["a"];
-        add_related_claims(&mut names, &pods);
-        assert_eq!(names, ["a", "b", "c", "d"]);
     }
 }

@@ -1,8 +1,7 @@
 //! Checks before the agent of a node changes anything: it runs as root, and no other agent runs on this
 //! machine.
 
-use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use agent_socket::command_as_root;
@@ -21,7 +20,7 @@ pub fn require_root() -> Result<()> {
 
 /// Creates a directory that only root can access, like the directories that systemd creates for the service.
 pub fn create_private_directory(path: &Path) -> Result<()> {
-    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let result = sys::create_private_directory(path);
     result.with_context(|| format!("cannot create {}", path.display()))
 }
 

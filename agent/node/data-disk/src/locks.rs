@@ -2,7 +2,6 @@
 //! the agent continues after a move that was killed.
 
 use std::fs::{self, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Result, file_error};
@@ -40,7 +39,7 @@ impl DataLocks {
 
     fn try_lock(&self, name: &str) -> Result<Option<File>> {
         let path = self.run_dir.join(name);
-        let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.run_dir);
+        let result = sys::create_private_directory(&self.run_dir);
         let file = result.and_then(|()| File::create(&path)).map_err(file_error("create", &path))?;
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -74,7 +74,7 @@ impl MoveEnvironment {
         if !path.as_os_str().as_encoded_bytes().iter().all(is_plain) {
             return unsuitable("its path may only have letters, digits and the characters / . _ -");
         }
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error("create", path))?;
+        sys::create_private_directory(path).map_err(file_error("create", path))?;
         if path.canonicalize().map_err(file_error("resolve", path))? != path {
             return unsuitable("its path has a symbolic link or is not absolute");
         }

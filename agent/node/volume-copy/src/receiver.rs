@@ -19,7 +19,7 @@ use crate::inode_map::InodeSet;
 use crate::protocol::{CopyChannel, CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::store::{
     CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_LISTING_BYTES, ObjectPatch, ReadSource,
-    create_private_directory, now_seconds, shard_of,
+    now_seconds, shard_of,
 };
 
 #[derive(Clone, Copy)]
@@ -76,7 +76,7 @@ fn receive_transfer(
     channel: &mut CopyChannel,
 ) -> Result<()> {
     let receive = |origin| {
-        create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
+        sys::create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
         let _lock = store.try_lock()?;
         if verifies_first {
             verify_with_keep_alives(store, channel)?;

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::error::{Result, file_error};
 use crate::inode_map::InodeSet;
 use crate::protocol::{Inode, Listing};
-use crate::store::{CopyStore, InodeReader, ReadSource, create_private_directory, open_for_writing};
+use crate::store::{CopyStore, InodeReader, ReadSource, open_for_writing};
 use crate::tree::{MAX_XATTR_BYTES, join_name};
 
 const LOST_AND_FOUND: &str = "lost+found";
@@ -59,7 +59,7 @@ pub(crate) fn restore_tree(
     let health = store.read_health_record()?;
     sys::remove_tree(damaged_target).map_err(file_error("delete", damaged_target))?;
     sys::remove_tree(target)
-        .and_then(|()| create_private_directory(target))
+        .and_then(|()| sys::create_private_directory(target))
         .map_err(file_error("create", target))?;
     let mut restorer = TreeRestorer {
         store,
@@ -268,7 +268,7 @@ impl TreeRestorer<'_> {
             return Ok(());
         }
         let path = self.damaged_target.join(relative_path);
-        let result = create_private_directory(path.parent().unwrap_or(&path))
+        let result = sys::create_private_directory(path.parent().unwrap_or(&path))
             .and_then(|()| fs::hard_link(self.store.object_path(id), &path));
         match result {
             // An unverified name can be too long. That must not prevent the restore of the intact files.
@@ -294,7 +294,7 @@ impl TreeRestorer<'_> {
         for id in orphans.ids().filter(|id| !listed_ids.contains(*id)).chain(orphans.ids()) {
             if !self.tree.visited_ids.contains(id) {
                 let full_path = self.target.join(&directory);
-                create_private_directory(&full_path).map_err(file_error("create", &full_path))?;
+                sys::create_private_directory(&full_path).map_err(file_error("create", &full_path))?;
                 let hint = self.tree.name_hints.remove(&id).map(|name| [b"-", &*name].concat());
                 let name = [format!("#{id}").into_bytes(), hint.unwrap_or_default()].concat();
                 self.restore_subtree(id, join_name(&directory, &name))?;

@@ -20,7 +20,7 @@ use crate::protocol::{CopyChannel, CopyOrigin};
 use crate::receiver::receive_copy;
 use crate::restore::{RestoreCheck, restore_copy};
 use crate::sender::{VolumeWriters, send_copy_without};
-use crate::store::{CopyStore, create_private_directory};
+use crate::store::CopyStore;
 use crate::tree::{SourceTree, file_type};
 
 pub struct DirectorySnapshot {
@@ -49,7 +49,7 @@ impl DirectorySnapshot {
         if resting_parts.iter().any(|part| part.path == Path::new(".")) {
             return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts });
         }
-        create_private_directory(scratch).map_err(file_error("create", scratch))?;
+        sys::create_private_directory(scratch).map_err(file_error("create", scratch))?;
         if other_bytes > 0 && !make_room(other_bytes) {
             return Err(CopyError::DiskFull(source.to_owned()));
         }
@@ -165,7 +165,7 @@ pub fn convert_to_copy(directory: &Path, store: &CopyStore, origin: CopyOrigin) 
             if file_type(&entry.status) != FileType::RegularFile || object.exists() {
                 return Ok(());
             }
-            create_private_directory(object.parent().unwrap_or(&object))?;
+            sys::create_private_directory(object.parent().unwrap_or(&object))?;
             let (directory, flags) = (rustix::fs::CWD, rustix::fs::AtFlags::SYMLINK_FOLLOW);
             Ok(rustix::fs::linkat(directory, entry.handle_path(), directory, object, flags)?)
         })

@@ -21,7 +21,6 @@ mod verifier;
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
@@ -81,12 +80,8 @@ pub(crate) fn open_for_writing(path: &Path) -> io::Result<File> {
     let open = || File::options().read(true).write(true).create(true).truncate(false).open(path);
     match ignore_missing(open())? {
         Some(file) => Ok(file),
-        None => create_private_directory(path.parent().unwrap_or(path)).and_then(|()| open()),
+        None => sys::create_private_directory(path.parent().unwrap_or(path)).and_then(|()| open()),
     }
-}
-
-pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Returns the numbers that are names in a directory.

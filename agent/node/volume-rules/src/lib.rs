@@ -14,6 +14,7 @@ mod keeper;
 mod leader;
 mod new_volumes;
 mod recovery;
+mod related_claims;
 mod settings;
 #[cfg(test)]
 mod simulation;
@@ -27,6 +28,7 @@ pub use keeper::{DirectoryRecord, SnapshotCounter, VolumeKeeper, VolumeRefusal, 
 pub use leader::{LeaderAction, StepRequest, TransferCluster, VolumeChange, continue_transfer};
 pub use new_volumes::{RecordsStart, VolumePriorUse, has_started_container};
 pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery, new_undeletion};
+pub use related_claims::add_related_claims;
 pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
 pub use settings::{
     CLASS_PARAMETERS, COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION,

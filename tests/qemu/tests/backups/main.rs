@@ -53,7 +53,7 @@ impl HomeNetwork {
 fn start_with_volume(card: &mut Guest) -> Result<()> {
     card.power_on()?;
     card.wait_for_shell()?;
-    card.wait_for_output("kubectl get nodes", " Ready ", 8 * MINUTE)?;
+    card.wait_for_success("kubectl wait --for=condition=Ready nodes --all", 8 * MINUTE)?;
     load_hello_image(card)?;
     create_pod_with_volume(card)?;
     wait_for_pod_starts(card, 1)
@@ -86,7 +86,7 @@ fn restore_scheduled_backup(card: &mut Guest, new_card: &mut Guest) -> Result<()
     card.power_off();
     new_card.power_on()?;
     new_card.wait_for_shell()?;
-    new_card.wait_for_output("kube-config --json info; true", "\"none\"", 8 * MINUTE)?;
+    new_card.wait_for_json("kube-config --json info; true", 8 * MINUTE, |info| info["role"] == "none")?;
     new_card.write_file("/root/key", &key)?;
     println!("{}", run_slow_command(new_card, "kube-config auto-backup restore - </root/key")?);
     wait_for_pod_starts(new_card, 2)

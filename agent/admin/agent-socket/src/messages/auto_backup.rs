@@ -141,12 +141,23 @@ pub struct BackupSnapshot {
     pub losses: Option<BackupLosses>,
 }
 
-/// The damaged files and directories that a repair has removed from a snapshot.
+/// The damaged files and directories that a repair has removed from a snapshot, or that a restore has left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupLosses {
     pub count: usize,
     /// The first paths. Those of a volume are relative to its root.
     pub paths: Vec<String>,
+}
+
+impl BackupLosses {
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    pub fn append(&mut self, other: Self) {
+        self.count += other.count;
+        self.paths.extend(other.paths);
+    }
 }
 
 impl std::fmt::Display for BackupLosses {

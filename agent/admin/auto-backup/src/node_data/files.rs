@@ -1,8 +1,8 @@
 //! Lists and installs the files of the directories for manifests, charts and static pods.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use sys::{FileReplacement, ignore_missing};
@@ -40,16 +40,12 @@ pub(crate) fn list_files(root: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
 /// Never replaces a file.
 pub(crate) fn install_file(source: &Path, target: &Path) -> io::Result<()> {
     if ignore_missing(target.symlink_metadata())?.is_some() {
         return Ok(());
     }
-    create_private_directory(target.parent().unwrap_or(target))?;
+    sys::create_private_directory(target.parent().unwrap_or(target))?;
     if source.is_symlink() {
         return symlink(source.read_link()?, target).and_then(|()| sys::sync_parent_directory(target));
     }

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use local_volumes::has_host_data;
 use runtime::LoadedImages;
 
-use super::files::create_private_directory;
 use super::inventory::{HostPathContent, NodeSurvey};
 
 /// The kind of the snapshots with the files and images of a node.
@@ -61,13 +60,13 @@ impl NodeDataSources {
     }
 
     pub(crate) fn write_time_record(&self, name: &str, time: i64) -> io::Result<()> {
-        create_private_directory(&self.records_dir())?;
+        sys::create_private_directory(&self.records_dir())?;
         sys::write_atomic(&self.records_dir().join(name), time.to_string().as_bytes())
     }
 
     pub(crate) fn record_loss(&self, snapshot_id: &str, text: &str) -> io::Result<()> {
         let directory = self.records_dir().join(LOSSES_DIR);
-        create_private_directory(&directory)?;
+        sys::create_private_directory(&directory)?;
         sys::write_atomic(&directory.join(snapshot_id), text.as_bytes())
     }
 

@@ -5,17 +5,16 @@ use std::io::{self, BufRead};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use agent_socket::{BackupSnapshot, ProgressReporter};
+use agent_socket::{BackupLosses, BackupSnapshot, ProgressReporter};
 use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
 use jiff::Timestamp;
 use local_volumes::{ConfinedDirectory, StoppedVolume, VolumeRestore};
 use serde::Deserialize;
-use sys::format_size;
 
 use super::lost_files::LostFiles;
 use super::process::{ResticSession, RunMode};
 use crate::error::{AutoBackupError, Result, io_error};
-use crate::rules::download::{RestoreScope, SpaceShortage, estimate_memory_bytes};
+use crate::rules::download::{RestoreScope, SpaceShortage, describe_memory_shortage};
 use crate::rules::failure::{BackupFailure, FailureCause};
 
 const BLOCK_BYTES: u64 = 4096;
@@ -56,6 +55,18 @@ struct DownloadSize {
     is_incomplete: bool,
 }
 
+impl ResticSession {
+    pub(super) fn read_statistic(&self, id: &str, mode: &str, field: &str) -> Result<u64> {
+        let output = self.run(RunMode::Long, &["stats", "--no-lock", "--json", "--mode", mode, id])?;
+        Ok(serde_json::from_slice::<serde_json::Value>(&output)?[field].as_u64().unwrap_or(0))
+    }
+
+    /// A snapshot does not say which files are sparse. Its distinct blocks are a lower limit for the space.
+    pub(super) fn measure_distinct_bytes(&self, id: &str) -> Result<u64> {
+        self.read_statistic(id, "raw-data", "total_uncompressed_size")
+    }
+}
+
 pub(crate) struct VolumeDownload<'a> {
     pub restic: &'a ResticSession,
     pub snapshot: &'a BackupSnapshot,
@@ -65,7 +76,7 @@ pub(crate) struct VolumeDownload<'a> {
 }
 
 impl VolumeDownload<'_> {
-    pub(crate) fn run(&mut self, scope: &RestoreScope) -> Result<LostFiles> {
+    pub(crate) fn run(&mut self, scope: &RestoreScope) -> Result<BackupLosses> {
         if let RestoreScope::Path(path) = scope {
             return self.restore_path(path);
         }
@@ -81,7 +92,7 @@ impl VolumeDownload<'_> {
         format!("kube-config volume restore {} --at {}", self.target.volume.claim, self.snapshot.id)
     }
 
-    fn download_volume(&mut self, scope: &RestoreScope) -> Result<LostFiles> {
+    fn download_volume(&mut self, scope: &RestoreScope) -> Result<BackupLosses> {
         if *scope != RestoreScope::IntactVolume
             && let Some(result) = self.target.resume_import()?
         {
@@ -123,15 +134,17 @@ impl VolumeDownload<'_> {
             (result, _) => result?,
         };
         if *scope == RestoreScope::IntactVolume && !lost.is_empty() {
-            let detail =
-                format!("{lost}; after an upgrade of all nodes, a restore brings back the other files");
+            let detail = format!(
+                "{}; after an upgrade of all nodes, a restore brings back the other files",
+                LostFiles(lost)
+            );
             return Err(FailureCause::Damaged.with_detail(detail).into());
         }
         self.target.import_copy(&serde_json::to_vec(&lost)?)?;
         Ok(lost)
     }
 
-    fn restore_path(&self, path: &str) -> Result<LostFiles> {
+    fn restore_path(&self, path: &str) -> Result<BackupLosses> {
         let root = format!("{}/{path}", self.snapshot.claim);
         self.target.prepare_for_path(Path::new(path))?;
         let size = self.measure(&root, None)?;
@@ -148,7 +161,7 @@ impl VolumeDownload<'_> {
             self.progress
                 .report(format!("The replaced data stays in {} until you delete it", kept.display()));
         }
-        Ok(LostFiles { paths: lost.paths.iter().map(|name| format!("{path}/{name}")).collect(), ..lost })
+        Ok(BackupLosses { paths: lost.paths.iter().map(|name| format!("{path}/{name}")).collect(), ..lost })
     }
 
     fn stop_pods(&self) -> Result<StoppedVolume> {
@@ -204,12 +217,8 @@ impl VolumeDownload<'_> {
         {
             return Err(failure.into());
         }
-        let (needed, limit) = (estimate_memory_bytes(regular_files), self.restic.memory_limit());
-        if needed > limit {
-            let (needed, limit) = (format_size(needed), format_size(limit));
-            let detail = format!(
-                "{regular_files} files need at least {needed}, and restic may use {limit}; `--path` restores fewer files at a time"
-            );
+        if let Some(shortage) = describe_memory_shortage(regular_files, self.restic.memory_limit()) {
+            let detail = format!("{shortage}; `--path` restores fewer files at a time");
             return Err(FailureCause::NoMemory.with_detail(detail).into());
         }
         Ok(size)
@@ -231,12 +240,10 @@ impl VolumeDownload<'_> {
         }
     }
 
-    /// A snapshot does not say which files are sparse. Its distinct blocks are a lower limit for the space.
     fn may_fit_with_holes(&self, space: &SpaceShortage) -> Result<bool> {
-        let arguments = ["stats", "--no-lock", "--json", "--mode=raw-data", &self.snapshot.id];
-        let stats: serde_json::Value = serde_json::from_slice(&self.restic.run(RunMode::Long, &arguments)?)?;
+        let bytes = self.restic.measure_distinct_bytes(&self.snapshot.id)?;
         let reused = if self.target.is_in_place() { space.reusable } else { 0 };
-        Ok(space.has_room_for(stats["total_uncompressed_size"].as_u64().unwrap_or(0).saturating_sub(reused)))
+        Ok(space.has_room_for(bytes.saturating_sub(reused)))
     }
 
     fn verify_backup(&self) -> Result<()> {

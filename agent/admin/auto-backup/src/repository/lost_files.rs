@@ -1,7 +1,6 @@
 //! Restores the intact files of a snapshot, and names the damaged files.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fmt;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -12,71 +11,18 @@ use agent_socket::BackupLosses;
 use local_volumes::{
     ConfinedDirectory, DAMAGED_FILES_DIR, DOWNLOADED_FILES_DIR, MISSING_FILES_LIST, walk_private_tree,
 };
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::process::{ResticSession, RunMode};
-use super::rest_server::BAD_SECTOR_TEXT;
 use crate::error::{Result, io_error};
 use crate::rules::failure::FailureCause;
+use crate::rules::messages::parse_damaged_paths;
 
 const MAX_NAMED_FILES: usize = 10;
-/// With each of these errors, the target has answered, and its data is wrong, too short or absent.
-const SIGNS_OF_DAMAGE: [&str; 12] = [
-    BAD_SECTOR_TEXT,
-    "ciphertext verification failed",
-    "nonce is invalid",
-    "decompressing blob",
-    "wrong data returned",
-    "not found in repository",
-    "> does not exist",
-    "file does not exist",
-    "key does not exist",
-    "file is too short",
-    "restic-file-too-short",
-    "response (416)",
-];
 
-/// The files and directories that a restore has left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) struct LostFiles {
-    pub count: usize,
-    /// Has only the first few paths.
-    pub paths: Vec<String>,
-}
-
-impl LostFiles {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count == 0
-    }
-}
-
-impl fmt::Display for LostFiles {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let losses = BackupLosses { count: self.count, paths: self.paths.clone() };
-        write!(formatter, "the backup has damaged files: {losses}")
-    }
-}
-
-/// Returns the damaged paths in the messages of `restic restore --json`. Returns `None` unless restic has tried all
-/// files, and damage explains each of its errors.
-fn parse_damaged_paths(messages: &str, target: &str) -> Option<BTreeSet<String>> {
-    let (mut paths, mut count) = (BTreeSet::new(), 0);
-    for line in messages.lines() {
-        let line: Value = serde_json::from_str(line).unwrap_or_default();
-        let (Some(path), Some(error)) = (line["item"].as_str(), line["error"]["message"].as_str()) else {
-            continue;
-        };
-        let is_damage = match error.contains(target) {
-            // restic cannot link a file of which no block has arrived, or set its owner.
-            true => !paths.is_empty() && error.ends_with("no such file or directory"),
-            false => SIGNS_OF_DAMAGE.iter().any(|sign| error.contains(sign)),
-        };
-        paths.insert(is_damage.then(|| path.trim_start_matches('/').to_owned())?);
-        count += 1;
-    }
-    messages.contains(&format!("Fatal: There were {count} errors")).then_some(paths)
-}
+/// A restore has brought back only the intact files.
+#[derive(Debug, thiserror::Error)]
+#[error("the backup has damaged files: {0}")]
+pub(crate) struct LostFiles(pub BackupLosses);
 
 /// restic's JSON has a replacement character for each byte that is not UTF-8.
 fn format_like_restic(path: &Path) -> String {
@@ -111,13 +57,13 @@ fn escape_pattern(path: &str) -> String {
 impl ResticSession {
     /// Restores the path `root` of a snapshot to `DIRECTORY/files/ROOT`. Files that are already there are compared by
     /// their content. The lost paths are relative to `root`.
-    pub(crate) fn restore_files(&self, id: &str, root: &str, directory: &Path) -> Result<LostFiles> {
+    pub(crate) fn restore_files(&self, id: &str, root: &str, directory: &Path) -> Result<BackupLosses> {
         let files = directory.join(DOWNLOADED_FILES_DIR);
         let (target, include) = (files.to_string_lossy(), format!("--include=/{}", escape_pattern(root)));
         let arguments =
             ["restore", "--no-lock", "--json", "--sparse", "--delete", &include, "--target", &target, id];
         let run = self.execute(RunMode::Download(directory), &arguments, None)?;
-        let Some(failure) = run.failure else { return Ok(LostFiles::default()) };
+        let Some(failure) = run.failure else { return Ok(BackupLosses::default()) };
         let damaged = parse_damaged_paths(&run.messages, &target).ok_or(failure)?;
         // A server that has lost its disk also answers that files do not exist.
         self.run(RunMode::Quick, &["cat", "config", "--no-lock"])?;
@@ -132,7 +78,7 @@ impl ResticSession {
             .map_err(&lost_error)?;
         let lines: Vec<String> = paths.iter().map(|path| format!("{path:?}\n")).collect();
         fs::write(directory.join(MISSING_FILES_LIST), lines.concat()).map_err(lost_error)?;
-        Ok(LostFiles { count: paths.len(), paths: paths.into_iter().take(MAX_NAMED_FILES).collect() })
+        Ok(BackupLosses { count: paths.len(), paths: paths.into_iter().take(MAX_NAMED_FILES).collect() })
     }
 }
 
@@ -140,38 +86,7 @@ impl ResticSession {
 mod tests {
     use std::ffi::OsStr;
 
-    use serde_json::json;
-
     use super::*;
-
-    #[test]
-    fn only_wrong_or_absent_data_counts_as_damage() {
-        let count_damaged = |errors: &[&str], total: usize| {
-            let format = |(index, error)| {
-                json!({"error": {"message": error}, "item": format!("/{index}")}).to_string()
-            };
-            let lines: Vec<String> = errors.iter().enumerate().map(format).collect();
-            let messages = format!("{}\nFatal: There were {total} errors", lines.join("\n"));
-            parse_damaged_paths(&messages, "/target").map(|paths| paths.len())
-        };
-        let flipped = "decrypting blob <data/287f0ab2> from 19614e40 failed: ciphertext verification failed";
-        let link = "link /target/a /target/b: no such file or directory";
-        assert_eq!(
-            count_damaged(&[flipped, link, "ReadFull(<data/19>): <data/19> does not exist"], 3),
-            Some(3)
-        );
-        assert_eq!(count_damaged(&[flipped], 2), None);
-        assert_eq!(count_damaged(&[link], 1), None);
-        for other in [
-            "ReadFull(<data/19>): unexpected EOF",
-            "ReadFull(<data/19>): ssh command exited: exit status 255",
-            "ReadFull(<data/19>): circuit breaker open for file <data/19>",
-            "ReadFull(<data/19>): unexpected HTTP response (403): 403 Forbidden",
-            "write /target/file is too short: no space left on device",
-        ] {
-            assert_eq!(count_damaged(&[flipped, other], 2), None, "{other}");
-        }
-    }
 
     #[test]
     fn all_names_of_a_damaged_file_are_left_out() {

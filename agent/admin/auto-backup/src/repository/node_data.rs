@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use agent_socket::BackupSnapshot;
+use agent_socket::{BackupLosses, BackupSnapshot};
 use disk_space::{SpaceNeed, make_room_blocking};
 use local_volumes::{
     DOWNLOADED_FILES_DIR, INSTALLATION_MARKER, MISSING_FILES_LIST, UNFINISHED_RESTORE_DIR, has_host_data,
@@ -16,11 +16,11 @@ use rustix::mount::mount_bind;
 use sys::ignore_missing;
 
 use super::lost_files::LostFiles;
-use super::process::{ResticSession, RunMode};
+use super::process::ResticSession;
 use crate::error::{AutoBackupError, Result, io_error};
-use crate::node_data::files::{DIRECTORY_ID_FILE, create_private_directory, install_file, list_files};
+use crate::node_data::files::{DIRECTORY_ID_FILE, install_file, list_files};
 use crate::node_data::sources::{NODE_KIND, NodeDataSources, SETTINGS_FILE};
-use crate::rules::download::estimate_memory_bytes;
+use crate::rules::download::describe_memory_shortage;
 use crate::rules::failure::FailureCause;
 use crate::rules::snapshots::{SnapshotOrigin, UNVERIFIED_TAG, format_extra_tags};
 
@@ -133,15 +133,15 @@ impl ResticSession {
         snapshot: &BackupSnapshot,
         part: &str,
         directory: &Path,
-    ) -> Result<(PathBuf, LostFiles)> {
+    ) -> Result<(PathBuf, BackupLosses)> {
         let root = format!("{}/{part}", format_root(&snapshot.name));
         let lost = self.restore_files(&snapshot.id, &root, directory)?;
         Ok((directory.join(DOWNLOADED_FILES_DIR).join(root), lost))
     }
 
-    fn download_into(&self, snapshot: &BackupSnapshot, part: &str, target: &Path) -> Result<LostFiles> {
+    fn download_into(&self, snapshot: &BackupSnapshot, part: &str, target: &Path) -> Result<BackupLosses> {
         let scratch = target.with_file_name(UNFINISHED_RESTORE_DIR);
-        create_private_directory(&scratch).map_err(path_error(&scratch))?;
+        sys::create_private_directory(&scratch).map_err(path_error(&scratch))?;
         let result = self.download_part(snapshot, part, &scratch).and_then(|(files, lost)| {
             move_entries(&files, target).map(|()| lost).map_err(path_error(target))
         });
@@ -154,7 +154,7 @@ impl ResticSession {
         &self,
         snapshot: &BackupSnapshot,
         sources: &NodeDataSources,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         let target = sources.restored_dir(&snapshot.name);
         sys::remove_tree(&target).map_err(path_error(&target))?;
         self.download_into(snapshot, "files", &target)
@@ -186,7 +186,7 @@ impl ResticSession {
                 .download_part(snapshot, &format!("layers/{layer}"), directory)
                 .map_err(io::Error::other)?;
             has_damage.set(has_damage.get() || !lost.is_empty());
-            if lost.is_empty() { Ok(root) } else { Err(io::Error::other(lost)) }
+            if lost.is_empty() { Ok(root) } else { Err(io::Error::other(LostFiles(lost))) }
         };
         let import = |image: &LoadedImage| {
             let error = sources.images.import(image, download_layer).err()?;
@@ -198,20 +198,13 @@ impl ResticSession {
 
     /// restic cannot measure a damaged snapshot, whose intact files are still downloaded.
     fn ensure_download_fits(&self, snapshot: &BackupSnapshot, path: &Path) -> Result<()> {
-        let measure = |mode, field| {
-            let stats = self
-                .run(RunMode::Quick, &["stats", "--no-lock", "--json", "--mode", mode, &snapshot.id])
-                .ok()?;
-            serde_json::from_slice::<serde_json::Value>(&stats).ok()?.get(field)?.as_u64()
-        };
-        if let Some(count) = measure("restore-size", "total_file_count")
-            && estimate_memory_bytes(count) > self.memory_limit()
+        if let Ok(count) = self.read_statistic(&snapshot.id, "restore-size", "total_file_count")
+            && let Some(shortage) = describe_memory_shortage(count, self.memory_limit())
         {
-            return Err(FailureCause::NoMemory.with_detail(format!("the volume has {count} files")).into());
+            return Err(FailureCause::NoMemory.with_detail(shortage).into());
         }
-        // The size includes the holes of sparse files. The distinct blocks are a lower limit.
         if make_room_blocking(path, SpaceNeed::Known(snapshot.bytes.unwrap_or_default())).is_err()
-            && let Some(bytes) = measure("raw-data", "total_uncompressed_size")
+            && let Ok(bytes) = self.measure_distinct_bytes(&snapshot.id)
         {
             make_room_blocking(path, SpaceNeed::Known(bytes))?;
         }
@@ -224,7 +217,7 @@ impl ResticSession {
         snapshot: &BackupSnapshot,
         path: &Path,
         lost_list: &Path,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         let (scratch, marker) = (path.join(UNFINISHED_RESTORE_DIR), path.join(INSTALLATION_MARKER));
         clear_scratch(path, &snapshot.id).map_err(path_error(path))?;
         self.ensure_download_fits(snapshot, path)?;
@@ -268,7 +261,7 @@ fn clear_scratch(volume: &Path, id: &str) -> io::Result<()> {
     let (scratch, marker) = (volume.join(UNFINISHED_RESTORE_DIR), volume.join(INSTALLATION_MARKER));
     fs::create_dir_all(volume)?;
     if scratch.is_symlink() || !marker.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
-        return remove_entry(&scratch).and_then(|()| create_private_directory(&scratch));
+        return remove_entry(&scratch).and_then(|()| sys::create_private_directory(&scratch));
     }
     let installed_id = io::read_to_string(io::Read::take(File::open(&marker)?, 64))?;
     if installed_id != id {

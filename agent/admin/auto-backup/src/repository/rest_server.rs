@@ -23,9 +23,8 @@ use serde_json::{Value, json};
 use sys::ignore_missing;
 
 use super::directory::{RepositoryDirectory, remove_durably, write_durably};
+use crate::rules::messages::BAD_SECTOR_TEXT;
 
-/// The reason phrase of a response, which restic repeats in its error.
-pub(super) const BAD_SECTOR_TEXT: &str = "Bad Sector On The Disk";
 const FILE_TYPES: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 /// Has the files that are being written. restic ignores this directory.
 const UPLOADS_DIRECTORY: &str = "uploads";

@@ -119,12 +119,9 @@ impl BackupService {
             command.progress.report(advice);
             self.report_damage().await?;
         }
-        if let Some(losses) = &snapshot.losses {
-            lost.count += losses.count;
-            lost.paths.extend(losses.paths.clone());
-        }
+        lost.append(snapshot.losses.clone().unwrap_or_default());
         command.progress.report(format!("Restored {claim} on {own_name}"));
-        if lost.is_empty() { Ok(()) } else { Err(lost.into()) }
+        if lost.is_empty() { Ok(()) } else { Err(LostFiles(lost).into()) }
     }
 
     /// A repeated command skips the volume, and still has to name its damaged files.

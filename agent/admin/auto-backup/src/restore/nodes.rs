@@ -22,6 +22,7 @@ use crate::node_data::inventory::join_names;
 use crate::node_data::restored_state::{FormerNode, LastRestore, list_taints_of_owner};
 use crate::node_data::settings::{MergedSettings, merge_settings};
 use crate::node_data::sources::{NODE_KIND, NodeDataSources, SETTINGS_FILE, STATIC_PODS_DIR};
+use crate::repository::lost_files::LostFiles;
 use crate::repository::node_data::path_error;
 use crate::repository::process::ResticSession;
 use crate::rules::selection::select_companion;
@@ -184,7 +185,8 @@ impl NodeRestore<'_> {
         }
         self.report.has_restored = true;
         let repaired_losses = snapshot.losses.as_ref().map(|losses| format!("the backup has lost {losses}"));
-        for loss in (!lost.is_empty()).then(|| lost.to_string()).into_iter().chain(repaired_losses) {
+        for loss in (!lost.is_empty()).then(|| LostFiles(lost).to_string()).into_iter().chain(repaired_losses)
+        {
             self.report.add_failure(format!("The files of {node}: {loss}"), "Create these files again");
         }
         if is_predecessor {

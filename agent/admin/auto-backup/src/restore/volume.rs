@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use agent_socket::{BackupSnapshot, ClaimName, VolumeRestoreRequest};
+use agent_socket::{BackupLosses, BackupSnapshot, ClaimName, VolumeRestoreRequest};
 use anyhow::{Context, Result, bail, ensure};
 use volume_commands::VolumeCommand;
 
@@ -57,7 +57,7 @@ impl BackupService {
             "Another backup may have a damaged file: `kube-config volume restore {claim} --at DAY --path FILE`. \
              `kube-config auto-backup check` repairs the repository"
         ));
-        Err(anyhow::Error::new(lost).context(format!("only the intact files of {claim} are back")))
+        Err(anyhow::Error::new(LostFiles(lost)).context(format!("only the intact files of {claim} are back")))
     }
 
     /// Restores a whole volume where the other volumes of its pods are, unless the user names a node.
@@ -68,7 +68,7 @@ impl BackupService {
         snapshot: &BackupSnapshot,
         named_node: Option<&str>,
         scope: RestoreScope,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         ensure!(
             scope != RestoreScope::OverwrittenVolume || snapshot.losses.is_none(),
             "this backup has lost files, so it must not overwrite {claim}: choose another backup with --at"
@@ -108,7 +108,7 @@ impl BackupService {
         claim: &ClaimName,
         snapshot: &BackupSnapshot,
         path: &str,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         let (owner, survey) = command.survey_for_recovery(claim).await?;
         let placement = &owner.volume.placement;
         ensure!(
@@ -132,7 +132,7 @@ impl BackupService {
         claim: &ClaimName,
         snapshot: &BackupSnapshot,
         node: &str,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         self.replace_volume(command, claim, snapshot, node, RestoreScope::Volume).await
     }
 
@@ -143,7 +143,7 @@ impl BackupService {
         snapshot: &BackupSnapshot,
         node: &str,
         scope: RestoreScope,
-    ) -> Result<LostFiles> {
+    ) -> Result<BackupLosses> {
         let (former_volume, lost) = self.download_for_user(command, claim, snapshot, node, scope).await?;
         if !lost.is_empty() {
             // The recovery continues if this command is interrupted.
@@ -166,30 +166,25 @@ impl BackupService {
         snapshot: &BackupSnapshot,
         node: &str,
         scope: RestoreScope,
-    ) -> Result<(String, LostFiles)> {
+    ) -> Result<(String, BackupLosses)> {
         let (time, progress) = (format_local_time(snapshot.time), command.progress);
         progress.report(format!("Downloading the backup of {claim} from {time} to {node}"));
-        let mut removed = snapshot.losses.as_ref().map_or_else(LostFiles::default, |losses| LostFiles {
-            count: losses.count,
-            paths: losses.paths.clone(),
-        });
+        let mut removed = snapshot.losses.clone().unwrap_or_default();
         if let RestoreScope::Path(path) = &scope
             && !removed.is_empty()
         {
-            progress.report(format!("warning: {removed}"));
+            progress.report(format!("warning: {}", LostFiles(removed.clone())));
             removed.paths.retain(|lost| Path::new(lost).starts_with(path));
             removed.count = removed.paths.len();
         }
         let volume = command.find_volume(claim).await?.volume.name;
         let request = DownloadRequest { snapshot: snapshot.clone(), volume, node: node.to_owned(), scope };
         // A user who has pressed Ctrl+C does not expect that the data is replaced hours later.
-        let (former_volume, lost) = tokio::select! {
+        let (former_volume, mut lost) = tokio::select! {
             result = self.request_download(request, progress) => result?,
             () = progress.client_disconnected() => bail!("the command was interrupted"),
         };
-        Ok((
-            former_volume,
-            LostFiles { count: lost.count + removed.count, paths: [lost.paths, removed.paths].concat() },
-        ))
+        lost.append(removed);
+        Ok((former_volume, lost))
     }
 }

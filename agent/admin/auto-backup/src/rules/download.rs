@@ -53,8 +53,16 @@ pub(crate) fn normalize_path(path: &str) -> Option<String> {
     (!names.is_empty() && !names.contains(&"..")).then(|| names.join("/"))
 }
 
-pub(crate) fn estimate_memory_bytes(files: u64) -> u64 {
-    BASE_MEMORY_BYTES + files * MEMORY_BYTES_PER_FILE
+/// Returns `None` if restic may be able to restore this many files within `limit` bytes.
+pub(crate) fn describe_memory_shortage(files: u64, limit: u64) -> Option<String> {
+    let needed = BASE_MEMORY_BYTES + files * MEMORY_BYTES_PER_FILE;
+    (needed > limit).then(|| {
+        format!(
+            "{files} files need at least {}, and restic may use {}",
+            format_size(needed),
+            format_size(limit)
+        )
+    })
 }
 
 /// A download that does not fit next to the volume. All numbers are bytes.

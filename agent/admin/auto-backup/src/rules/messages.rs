@@ -14,6 +14,23 @@ const DAMAGE_SIGNS: [&str; 3] =
     [WRONG_CHECKSUM_TEXT, "ciphertext verification failed", "the repository could be damaged"];
 const MISSING_DATA_SIGNS: [&str; 3] =
     ["not found in index", "not found in the index", "not found in repository"];
+/// The reason phrase with which the agent's REST server reports a read error. restic repeats it in its error.
+pub(crate) const BAD_SECTOR_TEXT: &str = "Bad Sector On The Disk";
+/// With each of these errors of a restore, the target has answered, and its data is wrong, too short or absent.
+const DAMAGED_FILE_SIGNS: [&str; 12] = [
+    BAD_SECTOR_TEXT,
+    "ciphertext verification failed",
+    "nonce is invalid",
+    "decompressing blob",
+    "wrong data returned",
+    "not found in repository",
+    "> does not exist",
+    "file does not exist",
+    "key does not exist",
+    "file is too short",
+    "restic-file-too-short",
+    "response (416)",
+];
 
 fn contains_any(text: &str, signs: &[&str]) -> bool {
     signs.iter().any(|sign| text.contains(sign))
@@ -98,6 +115,26 @@ pub(crate) fn classify_failure(code: Option<i32>, messages: &str) -> FailureCaus
         _ if has_any(&[RETRY_TEXT, "403 Forbidden"]) => FailureCause::TargetUnreachable,
         _ => FailureCause::Other,
     }
+}
+
+/// Returns the damaged paths in the messages of `restic restore --json`. Returns `None` unless restic has tried all
+/// files, and damage explains each of its errors.
+pub(crate) fn parse_damaged_paths(messages: &str, target: &str) -> Option<BTreeSet<String>> {
+    let (mut paths, mut count) = (BTreeSet::new(), 0);
+    for line in messages.lines() {
+        let line: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+        let (Some(path), Some(error)) = (line["item"].as_str(), line["error"]["message"].as_str()) else {
+            continue;
+        };
+        let is_damage = match error.contains(target) {
+            // restic cannot link a file of which no block has arrived, or set its owner.
+            true => !paths.is_empty() && error.ends_with("no such file or directory"),
+            false => contains_any(error, &DAMAGED_FILE_SIGNS),
+        };
+        paths.insert(is_damage.then(|| path.trim_start_matches('/').to_owned())?);
+        count += 1;
+    }
+    messages.contains(&format!("Fatal: There were {count} errors")).then_some(paths)
 }
 
 /// Returns what a failed `restic check` has proved, or `None` if its result is unknown.
@@ -224,5 +261,34 @@ mod tests {
         let stored = "parts of a not found in the repository index; storing the file again";
         assert!(is_complete(&[stored, stored]));
         assert!(!is_complete(&[stored, "read b: input/output error"]) && !is_complete(&[]));
+    }
+
+    #[test]
+    fn only_wrong_or_absent_data_counts_as_damage() {
+        let count_damaged = |errors: &[&str], total: usize| {
+            let format = |(index, error)| {
+                serde_json::json!({"error": {"message": error}, "item": format!("/{index}")}).to_string()
+            };
+            let lines: Vec<String> = errors.iter().enumerate().map(format).collect();
+            let messages = format!("{}\nFatal: There were {total} errors", lines.join("\n"));
+            parse_damaged_paths(&messages, "/target").map(|paths| paths.len())
+        };
+        let flipped = "decrypting blob <data/287f0ab2> from 19614e40 failed: ciphertext verification failed";
+        let link = "link /target/a /target/b: no such file or directory";
+        assert_eq!(
+            count_damaged(&[flipped, link, "ReadFull(<data/19>): <data/19> does not exist"], 3),
+            Some(3)
+        );
+        assert_eq!(count_damaged(&[flipped], 2), None);
+        assert_eq!(count_damaged(&[link], 1), None);
+        for other in [
+            "ReadFull(<data/19>): unexpected EOF",
+            "ReadFull(<data/19>): ssh command exited: exit status 255",
+            "ReadFull(<data/19>): circuit breaker open for file <data/19>",
+            "ReadFull(<data/19>): unexpected HTTP response (403): 403 Forbidden",
+            "write /target/file is too short: no space left on device",
+        ] {
+            assert_eq!(count_damaged(&[flipped, other], 2), None, "{other}");
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use agent_socket::ProgressReporter;
+use agent_socket::{BackupLosses, ProgressReporter};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -12,7 +12,6 @@ use super::BackupService;
 use super::connections::{LeaderRequest, NodeRequest};
 use crate::error::{AutoBackupError, Result};
 use crate::repository::download::VolumeDownload;
-use crate::repository::lost_files::LostFiles;
 use crate::rules::download::{DownloadRequest, NodeDownload, RestoreScope};
 use crate::rules::failure::FailureCause;
 
@@ -21,7 +20,7 @@ use crate::rules::failure::FailureCause;
 #[serde(untagged)]
 pub(super) enum DownloadReply {
     Intact(String),
-    Damaged(String, LostFiles),
+    Damaged(String, BackupLosses),
 }
 
 impl BackupService {
@@ -30,14 +29,14 @@ impl BackupService {
         &self,
         request: DownloadRequest,
         progress: &ProgressReporter,
-    ) -> Result<(String, LostFiles)> {
+    ) -> Result<(String, BackupLosses)> {
         let wrap = if request.suits_earlier_versions() {
             LeaderRequest::Download
         } else {
             LeaderRequest::ScopedDownload
         };
         Ok(match self.ask_leader(wrap(request), progress).await? {
-            DownloadReply::Intact(name) => (name, LostFiles::default()),
+            DownloadReply::Intact(name) => (name, BackupLosses::default()),
             DownloadReply::Damaged(name, lost) => (name, lost),
         })
     }

@@ -4,7 +4,7 @@ use agent_socket::BackupSnapshot;
 use api_client::convert_json;
 use resources::rules::storage::is_local_provisioner;
 use serde_json::Value;
-use volume_rules::{BACKUP_ANNOTATION, LocalVolume};
+use volume_rules::{BACKUP_ANNOTATION, LocalVolume, add_related_claims};
 
 use super::NamespacePlan;
 use crate::error::{NamespaceRestoreError, Result};
@@ -65,13 +65,8 @@ fn is_local_claim(claim: &StateObject, state: &ClusterObjects) -> bool {
 
 fn list_related_claims(saved: &SavedNamespace, claim: &str) -> Vec<String> {
     let mut claims = vec![claim.to_owned()];
-    loop {
-        let groups = saved.claim_groups.iter().filter(|group| group.iter().any(|name| claims.contains(name)));
-        match groups.flatten().find(|name| !claims.contains(name)) {
-            Some(name) => claims.push(name.clone()),
-            None => return claims.split_off(1),
-        }
-    }
+    add_related_claims(&mut claims, &Vec::from_iter(saved.claim_groups.iter().cloned()));
+    claims.split_off(1)
 }
 
 impl NamespacePlan {

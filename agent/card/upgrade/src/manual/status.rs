@@ -1,7 +1,6 @@
 //! Describes the last `kube-config upgrade --cluster` on this node, after a closed connection or a reboot.
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ impl LastClusterUpgrade {
     pub fn write(&self, root: &Path) {
         let path = root.join(DIRECTORY).join(FILE_NAME);
         let write = || {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(root.join(DIRECTORY))?;
+            sys::create_private_directory(&root.join(DIRECTORY))?;
             sys::write_atomic(&path, &serde_json::to_vec(self)?)
         };
         if let Err(error) = write() {

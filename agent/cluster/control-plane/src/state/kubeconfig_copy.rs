@@ -2,9 +2,8 @@
 //!
 //! It is no symbolic link, because a user who writes to `~/.kube/config` would then overwrite the node's own file.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::Result;
@@ -26,7 +25,7 @@ pub(super) fn update_kubeconfig_copy(path: &Path, kubeconfig: Option<&str>) -> R
     }
     let Some(new_copy) = new_copy else { return Ok(fs::remove_file(path)?) };
     if let Some(directory) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        sys::create_private_directory(directory)?;
     }
     Ok(state_file::write_atomically(path, &new_copy, 0o600)?)
 }

@@ -11,7 +11,6 @@
 //! `DOWNLOAD` is a scratch directory, or `.replaced/VOLUME.restoring` for a restore in place.
 
 use std::fs::{self, File};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,7 +60,7 @@ pub struct VolumeRestore {
 }
 
 fn create_private_directory(path: &Path) -> Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error(path))
+    sys::create_private_directory(path).map_err(file_error(path))
 }
 
 fn open_confined(path: &Path) -> Result<ConfinedDirectory> {

@@ -24,9 +24,7 @@ use crate::error::{Result, file_error};
 use crate::inode_map::{InodeMap, InodeSet};
 use crate::protocol::{Inode, Listing};
 use crate::restore::{RestoreCheck, create_special_file, restore_tree, set_metadata};
-use crate::store::{
-    CopyInfo, CopyStore, InodeReader, ReadSource, create_private_directory, open_for_reading,
-};
+use crate::store::{CopyInfo, CopyStore, InodeReader, ReadSource, open_for_reading};
 use crate::tree::join_name;
 
 enum DirectoryLocation {
@@ -63,7 +61,7 @@ impl PrebuiltDirectory {
             return Err(store.damaged());
         }
         for path in ["listings", "detached"].map(|name| path.join(name)) {
-            create_private_directory(&path).map_err(file_error("create", &path))?;
+            sys::create_private_directory(&path).map_err(file_error("create", &path))?;
         }
         let directories = tree.directories.into_iter().map(|entry| match entry.path.file_name() {
             Some(name) => {

@@ -12,7 +12,7 @@ use sys::ignore_missing;
 use twox_hash::XxHash3_64;
 
 use super::record::{InodeShard, ReadSource, decode_record, encode_record, read_file};
-use super::{CopyInfo, CopyStore, INFO_FILES, create_private_directory, list_numbers, open_for_writing};
+use super::{CopyInfo, CopyStore, INFO_FILES, list_numbers, open_for_writing};
 use crate::block::{ZERO_BLOCK, read_block, write_block};
 use crate::error::{Result, file_error, ignore_media_error};
 use crate::protocol::Inode;
@@ -123,7 +123,7 @@ impl CopyStore {
     /// Returns the checksum for the journal.
     pub(crate) fn write_pending_shard(&self, shard: u64, inodes: &BTreeMap<u64, Inode>) -> Result<u64> {
         let (path, bytes) = (self.pending_shard_path(shard), InodeShard::encode(inodes));
-        create_private_directory(&self.path.join("pending"))
+        sys::create_private_directory(&self.path.join("pending"))
             .and_then(|()| fs::write(&path, &bytes))
             .map_err(file_error("write", &path))?;
         Ok(XxHash3_64::oneshot(&bytes))
@@ -168,7 +168,7 @@ impl CopyStore {
             }
         }
         let replace_files = || -> io::Result<()> {
-            create_private_directory(&self.path.join("inodes"))?;
+            sys::create_private_directory(&self.path.join("inodes"))?;
             for shard in &journal.shards {
                 ignore_missing(fs::rename(self.pending_shard_path(*shard), self.shard_path(*shard)))?;
             }

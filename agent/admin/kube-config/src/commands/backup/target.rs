@@ -1,7 +1,6 @@
 //! Collects what is needed to reach the target of automatic backups.
 
 use std::io::{self, BufRead, IsTerminal, Read};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{env, fs};
 
@@ -107,7 +106,7 @@ fn split_at_missing_password(target: &str) -> Option<(&str, &str)> {
 async fn ensure_ssh_key() -> Result<Vec<u8>> {
     let path = Path::new(SSH_KEY_PATH);
     if !path.exists() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name(""))?;
+        sys::create_private_directory(&path.with_file_name(""))?;
         let arguments = ["-q", "-t", "ed25519", "-N", "", "-C", "bramble-backups", "-f", SSH_KEY_PATH];
         let status = tokio::process::Command::new("ssh-keygen").args(arguments).status().await;
         ensure!(status.context("install openssh-client")?.success(), "ssh-keygen has failed");
