@@ -240,7 +240,9 @@ impl<'a> ObjectCreator<'a> {
                 self.findings.add(FindingStatus::Unknown, input, message, VARIABLE_REMEDY);
                 return Ok(false);
             } else {
-                let is_exported_job = input.is_kind("batch", "Job") && message.contains("not auto-generated");
+                let is_exported_job = input.is_kind("batch", "Job")
+                    && refuses_field(&response, "spec.selector")
+                    && content["spec"]["manualSelector"] != true;
                 let remedy = if is_exported_job {
                     "leave the Job out, or to run it again remove spec.selector and the labels controller-uid"
                 } else {
@@ -281,11 +283,15 @@ fn creation_order(object: &ManifestObject) -> (u8, u8) {
     (object.id.apply_order(), u8::from(!is_first))
 }
 
+/// Whether a cause of the refusal names a field whose path begins with `prefix`.
+fn refuses_field(response: &TrialResponse, prefix: &str) -> bool {
+    let causes = response.body["details"]["causes"].as_array().into_iter().flatten();
+    causes.filter_map(|cause| cause["field"].as_str()).any(|field| field.starts_with(prefix))
+}
+
 /// Returns whether the API has refused the cluster IPs of a Service, which are then removed.
 fn remove_refused_cluster_ips(service: &mut Value, response: &TrialResponse) -> bool {
-    let causes = response.body["details"]["causes"].as_array().into_iter().flatten();
-    let is_refused =
-        causes.filter_map(|cause| cause["field"].as_str()).any(|field| field.starts_with("spec.clusterIP"));
+    let is_refused = refuses_field(response, "spec.clusterIP");
     let spec = service.get_mut("spec").and_then(Value::as_object_mut);
     let Some(spec) = spec.filter(|spec| is_refused && spec.get("clusterIP").is_none_or(|ip| ip != "None"))
     else {

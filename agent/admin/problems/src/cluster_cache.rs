@@ -4,15 +4,17 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use api_client::selector::contains_labels;
 use api_client::watch::{ObjectEvent, namespaced_name};
 use jiff::Timestamp;
 use kube_core::Resource;
 
-use crate::text::ObjectTime;
+use crate::object_key::ObjectKey;
 use crate::rows::{
-    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
-    JobRow, NodeRow, PodRow, ReplicatedWorkload, ServiceRow, StatefulSetRow, TableRow, VolumeRow,
+    ClaimRow, CronJobRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow,
+    IngressRow, JobRow, NodeRow, PodRow, ReplicatedWorkload, ServiceRow, StatefulSetRow, TableRow, VolumeRow,
 };
+use crate::text::ObjectTime;
 
 pub type NamespacedName = (String, String);
 
@@ -65,6 +67,7 @@ cluster_cache! {
     stateful_sets: StatefulSetRow,
     daemon_sets: DaemonSetRow,
     jobs: JobRow,
+    cron_jobs: CronJobRow,
     claims: ClaimRow,
     endpoint_slices: EndpointSliceRow,
     volumes: VolumeRow,
@@ -119,6 +122,10 @@ impl<R> Default for RowCache<R> {
 }
 
 impl<R: TableRow> RowCache<R> {
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
     pub fn len(&self) -> usize {
         self.rows.len()
     }
@@ -130,16 +137,6 @@ impl<R: TableRow> RowCache<R> {
 
     pub fn get(&self, namespace: &str, name: &str) -> Option<&R> {
         self.rows.get(&(namespace.to_owned(), name.to_owned()))
-    }
-
-    /// Whether an object with this name fulfills a condition. Without a list, any object may.
-    pub fn may_contain(
-        &self,
-        namespace: &str,
-        name: &str,
-        condition: impl FnOnce(&R) -> bool,
-    ) -> bool {
-        !self.was_listed() || self.get(namespace, name).is_some_and(condition)
     }
 
     /// Whether there ever was a complete list. Before that, a missing row says nothing.
@@ -211,6 +208,53 @@ impl ClusterCache {
         deployments
             .chain(self.stateful_sets.rows().map(|row| &row.0))
             .chain(self.daemon_sets.rows().map(|row| &row.0))
+    }
+
+    pub(crate) fn replicated_workload(&self, key: &ObjectKey) -> Option<&ReplicatedWorkload> {
+        let ObjectKey { kind, namespace, name } = key;
+        match kind.as_str() {
+            "Deployment" => self.deployments.get(namespace, name).map(|row| &row.0),
+            "StatefulSet" => self.stateful_sets.get(namespace, name).map(|row| &row.0),
+            "DaemonSet" => self.daemon_sets.get(namespace, name).map(|row| &row.0),
+            _ => None,
+        }
+    }
+
+    /// The controller that outlives a pod, or the pod itself if it has no controller.
+    pub fn workload_of(&self, pod: &PodRow) -> ObjectKey {
+        let Some(owner) = &pod.owner else { return pod.key() };
+        if let Some(name) = &owner.deployment_name {
+            return ObjectKey::new("Deployment", &pod.namespace, name);
+        }
+        let job = self.jobs.get(&pod.namespace, &owner.name).filter(|_| owner.kind == "Job");
+        job.map_or_else(|| ObjectKey::new(&owner.kind, &pod.namespace, &owner.name), JobRow::workload_key)
+    }
+
+    pub(crate) fn workloads_of_service(
+        &self,
+        service: &ServiceRow,
+    ) -> impl Iterator<Item = &ReplicatedWorkload> {
+        self.replicated_workloads().filter(|row| {
+            row.namespace == service.namespace
+                && contains_labels(service.selector.as_ref(), row.pod_labels.as_ref())
+        })
+    }
+
+    pub(crate) fn has_ready_endpoints(&self, service: &ServiceRow) -> bool {
+        self.endpoint_slices.rows().any(|slice| {
+            slice.has_ready_endpoints
+                && slice.service_name == service.name
+                && slice.namespace == service.namespace
+        })
+    }
+
+    /// The pods that use a claim, and have no node yet.
+    pub(crate) fn pods_waiting_for_claim(&self, claim: &ClaimRow) -> impl Iterator<Item = &PodRow> {
+        self.pods.rows().filter(|pod| {
+            pod.node_name.is_empty()
+                && pod.namespace == claim.namespace
+                && pod.claim_names.contains(&claim.name)
+        })
     }
 
     /// Whether the list of nodes lacks a node. An empty name stands for no node.
@@ -304,6 +348,7 @@ mod tests {
         cache.endpoint_slices.apply_event(ObjectEvent::InitDone);
         cache.stateful_sets.apply_event(ObjectEvent::InitDone);
         cache.daemon_sets.apply_event(ObjectEvent::InitDone);
+        cache.cron_jobs.apply_event(ObjectEvent::InitDone);
         cache.jobs.apply_event(ObjectEvent::InitDone);
         cache.claims.apply_event(ObjectEvent::InitDone);
         cache.volumes.apply_event(ObjectEvent::InitDone);

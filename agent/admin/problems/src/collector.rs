@@ -3,26 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_socket::ProblemKey;
-use machine_monitor::UpdateImpact;
+use machine_monitor::{ProblemKind, ProblemSeverity, UpdateImpact};
 use serde::Serialize;
 
 use crate::diagnosis::Diagnosis;
-use crate::filter::{RowFilter, encode_url_component, filtered_page_path};
-use crate::rows::PodRow;
+use crate::object_key::ObjectKey;
+use crate::text::sanitize_name;
 
 /// A problem names this many objects, and counts the others.
 const MAX_NAMED_OBJECTS: usize = 5;
-/// A CronJob appends the scheduled minute since 1970 to the names of its Jobs.
-const CRON_JOB_SUFFIX_DIGITS: usize = 8;
 
 /// One cause, with the objects that it affects.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterProblem {
-    /// Stays the same while the cause lasts.
+    /// Stays the same while the object does not work, also if the explanation changes.
     pub id: String,
     #[serde(skip)]
     pub key: ProblemKey,
+    pub severity: ProblemSeverity,
+    /// One line that names the application or the node.
+    pub headline: String,
     #[serde(skip)]
     pub update_impact: UpdateImpact,
     pub objects: Vec<AffectedObject>,
@@ -37,9 +38,7 @@ pub struct ClusterProblem {
     pub shows_detail: bool,
     /// All affected objects, also those that are neither named nor counted.
     #[serde(skip)]
-    affected: BTreeSet<ObjectKey>,
-    #[serde(skip)]
-    matches_filter: bool,
+    pub affected: BTreeSet<ObjectKey>,
 }
 
 impl ClusterProblem {
@@ -58,150 +57,110 @@ pub struct AffectedObject {
     pub page: String,
 }
 
-/// Identifies an object. The default stands for the whole cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ObjectKey {
-    kind: String,
-    namespace: String,
-    name: String,
-}
-
-impl ObjectKey {
-    pub(super) fn new(kind: &str, namespace: &str, name: &str) -> Self {
-        Self { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
-    }
-
-    pub(super) fn node(name: &str) -> Self {
-        Self::new("Node", "", name)
-    }
-
-    pub(super) fn claim(namespace: &str, name: &str) -> Self {
-        Self::new("PersistentVolumeClaim", namespace, name)
-    }
-
-    pub(super) fn pod(pod: &PodRow) -> Self {
-        Self::new("Pod", &pod.namespace, &pod.name)
-    }
-
-    /// The controller that outlives a pod, or the pod itself if it has no controller.
-    pub(super) fn workload_of(pod: &PodRow) -> Self {
-        let Some(owner) = &pod.owner else { return Self::pod(pod) };
-        match &owner.deployment_name {
-            Some(name) => Self::new("Deployment", &pod.namespace, name),
-            None => Self::new(&owner.kind, &pod.namespace, &owner.name),
-        }
-    }
-
-    /// All Jobs of a CronJob have the same id, so a CronJob that always fails is one problem.
-    pub(super) fn problem_id(&self, reason: &str) -> ProblemKey {
-        let Self { kind, namespace, name } = self;
-        let is_schedule = |suffix: &str| {
-            suffix.len() == CRON_JOB_SUFFIX_DIGITS && suffix.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        let (kind, name) = match name.rsplit_once('-') {
-            Some((cron_job, suffix)) if kind == "Job" && is_schedule(suffix) => ("CronJob", cron_job),
-            _ => (kind.as_str(), name.as_str()),
-        };
-        let [kind, namespace, name, reason] = [kind, namespace, name, reason].map(str::to_owned);
-        ProblemKey { kind, namespace, name, reason, is_reported: false }
-    }
-
-    fn page_path(&self) -> String {
-        let (namespace, name) = (encode_url_component(&self.namespace), encode_url_component(&self.name));
-        match self.kind.as_str() {
-            "Node" => format!("/nodes/{name}"),
-            "Pod" => format!("/pods/{namespace}/{name}"),
-            _ => filtered_page_path(&self.namespace, &self.name),
-        }
+impl From<ObjectKey> for AffectedObject {
+    fn from(object: ObjectKey) -> Self {
+        Self { page: object.page_path(), kind: object.kind, namespace: object.namespace, name: object.name }
     }
 }
 
 /// Why an object does not work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ProblemCause {
+pub(crate) enum ProblemCause {
     /// The index of a problem in its [`ProblemCollector`].
     Listed(usize),
     /// The object waits for an upgrade that goes as planned, so nothing is listed.
     PlannedUpgrade,
 }
 
-pub(super) struct ProblemCollector<'a> {
-    filter: &'a RowFilter,
+#[derive(Default)]
+pub(crate) struct ProblemCollector {
     problems: Vec<ClusterProblem>,
     indexes_by_id: BTreeMap<String, usize>,
     /// The first cause that was found for each object.
     causes: BTreeMap<ObjectKey, ProblemCause>,
     /// A Deployment and its Service often have the same name and page. A problem names that page once.
     named_pages: BTreeSet<(usize, String)>,
+    /// The workloads that are down because of another object, by the index of that object's problem.
+    stopped_applications: BTreeMap<usize, BTreeSet<ObjectKey>>,
 }
 
-impl<'a> ProblemCollector<'a> {
-    pub(super) fn new(filter: &'a RowFilter) -> Self {
-        Self {
-            filter,
-            problems: Vec::new(),
-            indexes_by_id: BTreeMap::new(),
-            causes: BTreeMap::new(),
-            named_pages: BTreeSet::new(),
-        }
+impl ProblemCollector {
+    pub(crate) fn add_problem(
+        &mut self,
+        kind: ProblemKind,
+        object: ObjectKey,
+        diagnosis: Diagnosis,
+    ) -> ProblemCause {
+        let severity = diagnosis.severity.unwrap_or(kind.severity());
+        self.add_problem_with_key(object.problem_key(kind), object, diagnosis.with_severity(severity))
     }
 
-    /// Adds a problem of an object. If the id is already listed, the earlier diagnosis stays.
-    pub(super) fn add_problem(
+    /// Adds a problem whose reason comes from a report, or whose first object is not the object of its key. If the key is
+    /// already listed, the earlier diagnosis stays.
+    pub(crate) fn add_problem_with_key(
         &mut self,
         key: ProblemKey,
         object: ObjectKey,
         diagnosis: Diagnosis,
     ) -> ProblemCause {
-        let is_of_cluster = object.kind.is_empty();
+        let default_severity = || ProblemKind::from_reason(&key.reason).map(ProblemKind::severity);
+        let severity = diagnosis.severity.or_else(default_severity).unwrap_or_default();
         let index = *self.indexes_by_id.entry(key.to_id()).or_insert_with_key(|id| {
             self.problems.push(ClusterProblem {
                 id: id.clone(),
+                severity,
+                headline: diagnosis.headline.clone().unwrap_or_else(|| default_headline(&key, &diagnosis)),
                 key,
-                update_impact: UpdateImpact::default(),
-                objects: Vec::new(),
-                other_objects: 0,
                 diagnosis,
-                reporting_nodes: BTreeSet::new(),
                 shows_detail: !matches!(object.kind.as_str(), "Node" | "Pod"),
-                affected: BTreeSet::new(),
-                matches_filter: is_of_cluster,
+                ..ClusterProblem::default()
             });
             self.problems.len() - 1
         });
-        if !is_of_cluster {
+        self.problems[index].severity = self.problems[index].severity.min(severity);
+        if !object.kind.is_empty() {
             self.add_named_object(ProblemCause::Listed(index), object);
         }
         ProblemCause::Listed(index)
     }
 
     /// Adds a problem during which no node may reboot for an update.
-    pub(super) fn add_blocking_problem(
+    pub(crate) fn add_blocking_problem(
         &mut self,
-        key: ProblemKey,
+        kind: ProblemKind,
         object: ObjectKey,
         diagnosis: Diagnosis,
     ) -> ProblemCause {
-        let cause = self.add_problem(key, object, diagnosis);
+        let cause = self.add_problem(kind, object, diagnosis);
         self.set_update_impact(cause, UpdateImpact::Blocks);
         cause
     }
 
-    pub(super) fn set_update_impact(&mut self, cause: ProblemCause, impact: UpdateImpact) {
+    /// Adds a problem that never holds back an update.
+    pub(crate) fn add_harmless_problem(
+        &mut self,
+        kind: ProblemKind,
+        object: ObjectKey,
+        diagnosis: Diagnosis,
+    ) -> ProblemCause {
+        let cause = self.add_problem(kind, object, diagnosis);
+        self.set_update_impact(cause, UpdateImpact::Harmless);
+        cause
+    }
+
+    pub(crate) fn set_update_impact(&mut self, cause: ProblemCause, impact: UpdateImpact) {
         if let ProblemCause::Listed(index) = cause {
             self.problems[index].update_impact = impact;
         }
     }
 
-    pub(super) fn add_named_object(&mut self, cause: ProblemCause, object: ObjectKey) {
-        let page = object.page_path();
+    pub(crate) fn add_named_object(&mut self, cause: ProblemCause, object: ObjectKey) {
         if let ProblemCause::Listed(index) = cause
-            && self.named_pages.insert((index, page.clone()))
+            && self.named_pages.insert((index, object.page_path()))
         {
             let problem = &mut self.problems[index];
             if problem.objects.len() < MAX_NAMED_OBJECTS {
-                let ObjectKey { kind, namespace, name } = object.clone();
-                problem.objects.push(AffectedObject { kind, namespace, name, page });
+                problem.objects.push(object.clone().into());
             } else {
                 problem.other_objects += 1;
             }
@@ -209,36 +168,53 @@ impl<'a> ProblemCollector<'a> {
         self.add_unnamed_object(cause, object);
     }
 
-    pub(super) fn add_unnamed_object(&mut self, cause: ProblemCause, object: ObjectKey) {
+    pub(crate) fn add_unnamed_object(&mut self, cause: ProblemCause, object: ObjectKey) {
         if let ProblemCause::Listed(index) = cause {
-            let problem = &mut self.problems[index];
-            problem.matches_filter |= self.filter.matches(&object.namespace, [&object.name]);
-            problem.affected.insert(object.clone());
+            self.problems[index].affected.insert(object.clone());
         }
         self.causes.entry(object).or_insert(cause);
     }
 
-    /// Records the cause of a pod without naming the pod. A filter also finds the problem by the pod's status and node.
-    pub(super) fn add_pod(&mut self, cause: ProblemCause, pod: &PodRow) {
+    /// Raises the problem to the severity "down", and adds the workload to its headline.
+    pub(crate) fn add_stopped_application(&mut self, cause: ProblemCause, workload: ObjectKey) {
         if let ProblemCause::Listed(index) = cause {
-            self.problems[index].matches_filter |= pod.matches(self.filter);
+            self.problems[index].severity = ProblemSeverity::Down;
+            self.stopped_applications.entry(index).or_default().insert(workload);
         }
-        self.add_unnamed_object(cause, ObjectKey::pod(pod));
     }
 
-    pub(super) fn add_reporting_node(&mut self, cause: ProblemCause, node_name: &str) {
+    pub(crate) fn add_reporting_node(&mut self, cause: ProblemCause, node_name: &str) {
         if let ProblemCause::Listed(index) = cause {
             self.problems[index].reporting_nodes.insert(node_name.to_owned());
         }
     }
 
-    pub(super) fn cause_of(&self, object: &ObjectKey) -> Option<ProblemCause> {
+    pub(crate) fn cause_of(&self, object: &ObjectKey) -> Option<ProblemCause> {
         self.causes.get(object).copied()
     }
 
-    /// Returns the problems that match the filter, in the order in which they were added.
-    pub(super) fn into_problems(mut self) -> Vec<ClusterProblem> {
-        self.problems.retain(|problem| problem.matches_filter);
+    /// Returns the most severe problems first. Within a severity, they keep the order in which they were added.
+    pub(crate) fn into_problems(mut self) -> Vec<ClusterProblem> {
+        for (index, applications) in &self.stopped_applications {
+            let subject = match &Vec::from_iter(applications)[..] {
+                [] => continue,
+                [only] => format!("{only} is"),
+                [first, second] => format!("{first} and {second} are"),
+                [first, others @ ..] => format!("{first} and {} other applications are", others.len()),
+            };
+            let headline = &mut self.problems[*index].headline;
+            *headline = format!("{headline}, so {subject} down");
+        }
+        self.problems.sort_by_key(|problem| problem.severity);
         self.problems
     }
+}
+
+fn default_headline(key: &ProblemKey, diagnosis: &Diagnosis) -> String {
+    let sentence = diagnosis.explanation.split(". ").next().unwrap_or_default().trim_end_matches('.');
+    let name = ObjectKey::new(&key.kind, &key.namespace, &key.name).to_string();
+    if name.is_empty() || sentence.split([' ', ',', ':']).any(|word| word == name) {
+        return sanitize_name(sentence);
+    }
+    sanitize_name(&format!("{name}: {sentence}"))
 }

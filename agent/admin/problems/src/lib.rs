@@ -16,14 +16,17 @@ pub mod cluster_cache;
 mod collector;
 mod diagnosis;
 pub mod machines;
+mod object_key;
 pub mod rows;
 mod rules;
 pub mod text;
 pub mod usage;
 
-pub use collector::{AffectedObject, ClusterProblem, ObjectKey};
+pub use collector::{AffectedObject, ClusterProblem};
+pub use diagnosis::node::{CopyState, StrandedClaim, plan_recovery};
 pub use diagnosis::{Diagnosis, MachineCondition};
+pub use object_key::ObjectKey;
 pub use rules::{
-    MAX_PROBLEMS, NewestWarnings, collect_problems, explain_pod, explain_pod_by_node, needs_stored_volumes,
-    newest_warnings,
+    EventIndex, MAX_PROBLEMS, collect_problems, explain_pod, explain_pod_by_node, is_proven_working,
+    needs_stored_volumes,
 };

@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use machine_monitor::{DAY_SAMPLES, FaultImpact, HOUR_SAMPLES, MachineReport, ObjectFault, PodUsageSample};
+use machine_monitor::{
+    DAY_SAMPLES, FaultImpact, HOUR_SAMPLES, MachineReport, NodeFault, ObjectFault, PodUsageSample,
+    ProblemKind,
+};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use sys::format_size;
 
-use crate::diagnosis::{Diagnosis, MachineCondition, diagnose_fault, machine_conditions};
+use crate::diagnosis::{MachineCondition, machine_conditions};
 use crate::rows::PodRow;
-use crate::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_optional_name, sanitize_text};
+use crate::text::{sanitize_message, sanitize_name, sanitize_optional_name};
 use crate::usage::NodeUsageReport;
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;
@@ -50,8 +53,8 @@ impl MachineSummary {
         report.faults.truncate(MAX_FAULTS);
         for fault in &mut report.faults {
             fault.name = sanitize_name(&fault.name);
-            fault.message = sanitize_text(&fault.message, MAX_MESSAGE_CHARS);
-            fault.remedy = sanitize_text(&fault.remedy, MAX_MESSAGE_CHARS);
+            fault.message = sanitize_message(&fault.message);
+            *fault = fault.clone().with_remedy(fault.remedy().sanitized(sanitize_message));
         }
         report.object_faults =
             report.object_faults.iter().take(MAX_OBJECT_FAULTS).map(sanitize_object_fault).collect();
@@ -62,14 +65,23 @@ impl MachineSummary {
         sanitize_optional_name(self.report.board.as_deref())
     }
 
-    pub fn conditions(&self) -> Vec<MachineCondition> {
-        machine_conditions(&self.report)
+    pub(crate) fn find_fault(&self, kind: ProblemKind) -> Option<&NodeFault> {
+        self.report.faults.iter().find(|fault| fault.is(kind))
     }
 
-    /// Returns the name and the diagnosis of the first fault that keeps the node from running pods.
-    pub fn fault_that_stops_pods(&self) -> Option<(&str, Diagnosis)> {
-        let fault = self.report.faults.iter().find(|fault| fault.impact == FaultImpact::Pods)?;
-        Some((&fault.name, diagnose_fault(fault)))
+    /// Whether the node cannot write to its data directory.
+    pub(crate) fn has_failed_disk(&self) -> bool {
+        self.report.storage.is_read_only == Some(true) || self.find_fault(ProblemKind::ReadOnlyDisk).is_some()
+    }
+
+    pub(crate) fn is_symptom_of_failed_disk(&self, reason: &str) -> bool {
+        use ProblemKind::{DiskFull, DiskStalled, DiskWriteFailed, FileSystemErrors, NodeFilesDamaged};
+        let symptoms = [DiskFull, DiskStalled, DiskWriteFailed, FileSystemErrors, NodeFilesDamaged];
+        self.has_failed_disk() && symptoms.iter().any(|kind| kind.reason() == reason)
+    }
+
+    pub fn conditions(&self) -> Vec<MachineCondition> {
+        machine_conditions(&self.report)
     }
 
     /// Whether the fault with this name is part of each start of a node.
@@ -187,16 +199,13 @@ impl MachineCache {
 }
 
 fn sanitize_object_fault(fault: &ObjectFault) -> ObjectFault {
-    ObjectFault {
-        kind: sanitize_name(&fault.kind),
-        namespace: sanitize_name(&fault.namespace),
-        name: sanitize_name(&fault.name),
-        reason: sanitize_name(&fault.reason),
-        explanation: sanitize_text(&fault.explanation, MAX_MESSAGE_CHARS),
-        next_step: sanitize_text(&fault.next_step, MAX_MESSAGE_CHARS),
-        detail: sanitize_text(fault.detail.trim(), MAX_MESSAGE_CHARS),
-        update_impact: fault.update_impact,
+    let mut sanitized = fault.clone().with_remedy(fault.remedy().sanitized(sanitize_message));
+    for name in [&mut sanitized.kind, &mut sanitized.namespace, &mut sanitized.name, &mut sanitized.reason] {
+        *name = sanitize_name(name);
     }
+    sanitized
+        .with_explanation(sanitize_message(&fault.explanation))
+        .with_detail(sanitize_message(fault.detail.trim()))
 }
 
 #[cfg(test)]

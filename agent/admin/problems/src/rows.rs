@@ -1,28 +1,33 @@
 //! The rows of the tables on the page. Each API object is reduced to a row when it arrives. Environment
 //! variables, volumes and annotations are dropped, so the page cannot show them by mistake.
 
+mod cron_job;
 mod endpoint_slice;
 mod event;
 mod gateway;
 mod ingress;
 mod node;
 mod pod;
+mod pod_health;
 mod pod_resources;
 mod service;
 mod site_address;
 mod volume;
 mod workload;
 
+pub use cron_job::CronJobRow;
 pub use endpoint_slice::EndpointSliceRow;
 pub use event::EventRow;
 pub use gateway::{GatewayRow, HttpListener, HttpRouteRow};
 pub use ingress::IngressRow;
 pub use node::NodeRow;
 pub use pod::PodRow;
+pub(crate) use pod_health::RepeatedCrash;
 pub use service::ServiceRow;
 use site_address::valid_port;
 pub use site_address::{SiteAddress, SiteHost, SiteScheme, matches_host_pattern};
 pub use volume::{ClaimRow, VolumeRow};
+pub(crate) use workload::RolloutState;
 pub use workload::{
     DaemonSetRow, DeploymentRow, JobProgress, JobRow, JobState, ReplicatedWorkload, StatefulSetRow,
 };

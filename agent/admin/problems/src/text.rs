@@ -1,6 +1,6 @@
 //! Makes text from the cluster safe for the page, and formats times and amounts for people.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use resources::values::time::format_duration_without_years;
@@ -54,6 +54,14 @@ pub fn sanitize_name(text: &str) -> String {
     sanitize_text(text, MAX_NAME_CHARS)
 }
 
+pub(crate) fn sanitize_message(text: &str) -> String {
+    sanitize_text(text, MAX_MESSAGE_CHARS)
+}
+
+pub(crate) fn format_duration(duration: SignedDuration) -> String {
+    format_duration_without_years(duration.as_secs())
+}
+
 /// Like `sanitize_name`, but `None` becomes an empty string.
 pub fn sanitize_optional_name(text: Option<&str>) -> String {
     text.map(sanitize_name).unwrap_or_default()
@@ -95,6 +103,20 @@ pub fn encode_url_component(text: &str) -> String {
 pub struct ObjectTime(pub Option<Timestamp>);
 
 impl ObjectTime {
+    /// False for an unknown time and for a time far in the future, so that neither can hide a problem.
+    pub(crate) fn is_within(self, limit: SignedDuration, now: Timestamp) -> bool {
+        self.0.is_some_and(|time| now.duration_since(time).abs() < limit)
+    }
+
+    /// False for an unknown time.
+    pub(crate) fn is_past_by(self, limit: SignedDuration, now: Timestamp) -> bool {
+        self.0.is_some_and(|time| now.duration_since(time) >= limit)
+    }
+
+    pub(crate) fn date_and_time(self) -> String {
+        self.0.map(|time| time.strftime("%Y-%m-%d at %H:%M UTC").to_string()).unwrap_or_default()
+    }
+
     /// The time since this timestamp in at most two units, such as `45s`, `3m20s`, `5h12m` or `4d`.
     /// `formatAge` in `live.js` must give the same result.
     pub fn age(self, now: Timestamp) -> String {

@@ -244,7 +244,7 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
     };
     match (a.group, a.plural, a.subresource) {
         ("apps", "deployments" | "statefulsets" | "daemonsets", "")
-        | ("batch", "jobs", "")
+        | ("batch", "jobs" | "cronjobs", "")
         | ("", "persistentvolumeclaims", "")
             if is_list =>
         {
@@ -459,6 +459,7 @@ mod tests {
             "list apps/deployments",
             "list apps/statefulsets",
             "watch batch/jobs",
+            "list batch/cronjobs",
             "list persistentvolumeclaims",
             "list namespaces",
             "watch configmaps kube-system/bramble-registry",
@@ -489,7 +490,7 @@ mod tests {
             "get pods default/on-n2",
             "get nodes+status /n2",
             "watch batch/jobs default/x",
-            "list batch/cronjobs",
+            "get batch/cronjobs default/x",
             "get persistentvolumeclaims default/for-n2",
             "get configmaps default/x",
             "get configmaps default/bramble-registry",

@@ -28,11 +28,14 @@ async fn workloads_that_cannot_create_pods_need_attention() {
     dashboard.put("statefulsets", "db", deployment_object("db", 1, json!({})));
     dashboard.put("statefulsets", "scaled-down", deployment_object("db", 0, json!({})));
     for name in ["db", "deleted", "scaled-down"] {
-        dashboard.put_event("StatefulSet", name, "FailedCreate", "exceeded quota");
+        dashboard.put_event("StatefulSet", name, "FailedCreate", "refused");
     }
     assert_eq!(
         list_problems(&dashboard).await,
-        ["app: The Deployment cannot create pods.", "db: The StatefulSet cannot create pods."]
+        [
+            "app: The Deployment cannot create pods. Its ServiceAccount does not exist.",
+            "db: The StatefulSet cannot create pods."
+        ]
     );
     let page = dashboard.get_text("/").await;
     for text in ["<code>serviceAccountName</code>", "q=app\">app</a>"] {
@@ -40,7 +43,10 @@ async fn workloads_that_cannot_create_pods_need_attention() {
     }
     dashboard.put("deployments", "app", deployment_object("app", 1, json!({})));
     dashboard.put_event("StatefulSet", "db", "SuccessfulCreate", "");
-    assert_eq!(list_problems(&dashboard).await, [""; 0]);
+    assert_eq!(
+        list_problems(&dashboard).await,
+        ["app: The Deployment has 0 of 1 ready replicas.", "db: The StatefulSet has 0 of 1 ready replicas."]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,13 +57,11 @@ async fn claim_needs_attention_until_it_is_bound_or_waits_for_a_pod() {
         dashboard.put("persistentvolumeclaims", name, json!({"status": {"phase": "Pending"}}));
         dashboard.put_event("PersistentVolumeClaim", name, "ProvisioningFailed", "no such class");
     }
-    let volume = |phase: &str| json!({"spec": {"claimRef": {"namespace": "default", "name": "a"}}, "status": {"phase": phase}});
-    dashboard.put("persistentvolumes", "v", volume("Released"));
     assert_eq!(
         list_problems(&dashboard).await,
         ["a: The PersistentVolumeClaim has no volume.", "b: The PersistentVolumeClaim has no volume."]
     );
-    dashboard.put("persistentvolumes", "v", volume("Bound"));
+    dashboard.put("persistentvolumeclaims", "a", json!({"status": {"phase": "Bound"}}));
     dashboard.put_event("PersistentVolumeClaim", "b", "WaitForFirstConsumer", "");
     assert_eq!(list_problems(&dashboard).await, [""; 0]);
     dashboard.put("persistentvolumeclaims", "a", json!({"status": {"phase": "Lost"}}));
@@ -75,7 +79,7 @@ async fn service_without_ready_endpoints_needs_attention_unless_that_is_intended
     dashboard.put("services", "alias", json!({"spec": alias}));
     dashboard.put("deployments", "stopped", deployment_object("stopped", 0, json!({})));
     dashboard.put("statefulsets", "stopped-db", deployment_object("stopped-db", 0, json!({})));
-    dashboard.put("deployments", "empty", deployment_object("empty", 1, json!({})));
+    dashboard.put("deployments", "app", deployment_object("unready", 1, json!({})));
     for (name, is_ready) in [("ready", true), ("unready", false)] {
         let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": name}}, "addressType": "IPv4",
             "endpoints": [{"addresses": ["10.1.0.2"], "conditions": {"ready": is_ready}}]});
@@ -83,7 +87,11 @@ async fn service_without_ready_endpoints_needs_attention_unless_that_is_intended
     }
     assert_eq!(
         list_problems(&dashboard).await,
-        ["empty: The Service has no endpoints.", "unready: No pod of the Service is ready."]
+        [
+            "app: The Deployment has 0 of 1 ready replicas.",
+            "unready: The Deployment has 0 of 1 ready replicas.",
+            "empty: The Service has no endpoints. Its selector matches no running pod."
+        ]
     );
 }
 
@@ -117,55 +125,18 @@ async fn ingress_needs_attention_if_its_service_or_port_is_missing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_pods_of_a_job_need_attention_only_until_it_finishes() {
-    let dashboard = test_dashboard();
-    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}}));
-    dashboard.put_owned_pod("a-1", "Failed", "Job", "a");
-    assert_eq!(list_problems(&dashboard).await, ["a-1: The program ended with exit code 1."]);
-    let status = json!({"conditions": [{"type": "Failed", "status": "True"}]});
-    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}, "status": status}));
-    dashboard.put_event("Job", "a", "BackoffLimitExceeded", "");
-    assert_eq!(list_problems(&dashboard).await, ["a: The Job has failed."]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn events_tell_the_problems_of_kinds_that_an_old_leader_refuses() {
+async fn kinds_that_an_old_leader_refuses_are_judged_after_its_upgrade() {
     let dashboard = test_dashboard();
     dashboard.api.set_leader_old(true);
-    dashboard.put_event("StatefulSet", "db", "FailedCreate", "exceeded quota");
-    dashboard.put_event("PersistentVolumeClaim", "a", "ProvisioningFailed", "no such class");
-    assert_eq!(
-        list_problems(&dashboard).await,
-        ["db: The StatefulSet cannot create pods.", "a: The PersistentVolumeClaim has no volume."]
-    );
+    let status = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}, "status": status}));
+    dashboard.put_owned_pod("a-1", "Failed", "Job", "a");
+    assert_eq!(list_problems(&dashboard).await, [""; 0]);
     assert!(!dashboard.get_text("/").await.contains("class=\"banner\""));
-    // After the upgrade of the leader, the lists show that both objects were deleted.
     let _viewer = dashboard.open_event_stream().await;
     dashboard.api.set_leader_old(false);
     tokio::time::sleep(std::time::Duration::from_secs(61)).await;
-    assert_eq!(list_problems(&dashboard).await, [""; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn events_tell_the_finished_jobs_with_an_old_leader() {
-    let dashboard = test_dashboard();
-    dashboard.api.set_leader_old(true);
-    // The events of the Job `old` have expired.
-    for job in ["a", "b", "old"] {
-        dashboard.put_owned_pod(&format!("{job}-1"), "Failed", "Job", job);
-    }
-    dashboard.put_event("Job", "a", "SuccessfulCreate", "");
-    dashboard.put_owned_pod("b-2", "Running", "Job", "b");
-    assert_eq!(
-        list_problems(&dashboard).await,
-        ["a-1: The program ended with exit code 1.", "b-1: The program ended with exit code 1."]
-    );
-    dashboard.put_event("Job", "a", "BackoffLimitExceeded", "");
-    dashboard.put_owned_pod("b-2", "Succeeded", "Job", "b");
-    dashboard.put_event("Job", "b", "SuccessfulCreate", "");
-    dashboard.put_event("Job", "b", "Completed", "");
-    dashboard.put_event("Job", "deleted", "BackoffLimitExceeded", "");
-    assert_eq!(list_problems(&dashboard).await, ["a: The Job has failed."]);
+    assert_eq!(list_problems(&dashboard).await, ["a: The program ended with exit code 1."]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,9 +165,9 @@ async fn list_page_and_metric_of_the_leader_have_the_same_problems() {
     let list = problem_finder(&dashboard).list().await;
     assert_eq!((list.problems.len(), list.is_complete), (31, true));
     assert_eq!(list.silent_nodes, ["pi-101"]);
-    assert_eq!(list.problems[0].id, "Node/pi-100/voltage");
-    assert_eq!(list.problems[0].reporting_nodes, ["pi-100"]);
-    assert_eq!(list.problems[1].objects, ["default/app0-0"]);
+    assert_eq!(list.problems[30].id, "Node/pi-100/voltage");
+    assert_eq!(list.problems[30].reporting_nodes, ["pi-100"]);
+    assert_eq!(list.problems[0].objects, ["default/app0-0"]);
     let shown_problems = dashboard.status_items("problems").await;
     assert_eq!(shown_problems.len(), 20);
     assert!(shown_problems.iter().zip(&list.problems).all(|(shown, listed)| shown["id"] == *listed.id));

@@ -2,12 +2,14 @@
 
 use agent_socket::no_leader_fault;
 use cluster::raft_status::RaftStatus;
+use machine_monitor::{PhysicalTask, Remedy};
 
-use super::{Diagnosis, as_sentence};
+use super::Diagnosis;
 
 pub fn diagnose_lost_leader(raft: &RaftStatus) -> Diagnosis {
     let explanation = "The cluster has no leader, so its API does not work. Running pods continue, but failed pods are not replaced.";
-    Diagnosis::new(explanation, as_sentence(&no_leader_fault(&raft.this_node, &raft.voters).remedy))
+    Diagnosis::new(explanation, no_leader_fault(&raft.this_node, &raft.voters).remedy())
+        .with_headline("The cluster has no leader")
 }
 
 /// Returns `None` if the cluster keeps its majority after another failure. A cluster of one or two nodes has one voter
@@ -21,14 +23,14 @@ pub fn diagnose_voters(voter_count: usize, silent_voters: &[&str]) -> Option<Dia
     let explanation = format!(
         "The cluster would not survive the failure of another node: it needs {majority} voters, and {running_count} are running."
     );
-    let start = match silent_voters {
-        [] => "Add".to_owned(),
-        names => format!("Start {}, or add", names.join(" and ")),
-    };
-    let next_step = format!(
-        "{start} a node with `kube-config enable-worker ADDRESS`. Add the new node before you delete a lost one, because a cluster of two nodes has only one voter."
-    );
-    Some(Diagnosis::new(explanation, next_step))
+    let remedy = silent_voters.iter().fold(Remedy::new(), |remedy, name| {
+        remedy.physical(format!("Bring {name} back"), PhysicalTask::PowerOn).on_node(name)
+    });
+    let step = "To have a spare voter otherwise, add a node. Add it before you delete a lost node, because a cluster of two nodes has only one voter";
+    Some(
+        Diagnosis::new(explanation, remedy.physical(step, PhysicalTask::AddNode))
+            .with_headline("The cluster would not survive the failure of another node"),
+    )
 }
 
 #[cfg(test)]

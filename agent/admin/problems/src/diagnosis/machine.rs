@@ -1,11 +1,13 @@
 //! Judges the sensors of a machine: what the page shows beside its name, and what needs attention.
 
-use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
+use machine_monitor::{
+    MachineReport, MountedDisk, NodeFault, PhysicalTask, PowerAlarm, ProblemKind, Remedy, StorageHealth,
+    as_sentence,
+};
 
-use super::{Diagnosis, as_sentence};
+use super::Diagnosis;
 use crate::rows::StatusStyle;
-
-pub const TIME_SERVER_CHECK: &str = "time-server";
+use crate::text::MAX_LIST_ITEMS;
 
 /// In degrees Celsius.
 const WARM_TEMPERATURE: f64 = 70.0;
@@ -36,9 +38,9 @@ impl MachineCondition {
         }
     }
 
-    fn problem(check: &str, text: impl Into<String>, explanation: &str, next_step: &str) -> Self {
-        let problem = Some(Diagnosis::new(explanation, next_step));
-        Self { text: text.into(), style: StatusStyle::Problem, problem, check: check.to_owned() }
+    fn problem(kind: ProblemKind, text: impl Into<String>, explanation: &str, remedy: Remedy) -> Self {
+        let problem = Some(Diagnosis::new(explanation, remedy));
+        Self { text: text.into(), style: StatusStyle::Problem, problem, check: kind.reason().to_owned() }
     }
 }
 
@@ -66,7 +68,7 @@ pub fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition> {
 }
 
 pub fn diagnose_fault(fault: &NodeFault) -> Diagnosis {
-    Diagnosis::new(as_sentence(&fault.message), as_sentence(&fault.remedy))
+    Diagnosis::new(as_sentence(&fault.message), fault.remedy()).with_severity(fault.severity())
 }
 
 fn fault_condition(fault: &NodeFault) -> MachineCondition {
@@ -83,10 +85,13 @@ fn temperature_condition(temperature: f64, is_too_hot: bool) -> MachineCondition
     let text = format!("{temperature:.0} °C");
     if is_too_hot {
         return MachineCondition::problem(
-            "temperature",
+            ProblemKind::TooHot,
             text,
             "The machine is so hot that its firmware slows down the CPU.",
-            "Add a heat sink or a fan, or leave more space around the board.",
+            Remedy::new().physical(
+                "Add a heat sink or a fan, or leave more space around the board",
+                PhysicalTask::ImproveCooling,
+            ),
         );
     }
     let style = if temperature >= WARM_TEMPERATURE { StatusStyle::InProgress } else { StatusStyle::Healthy };
@@ -97,16 +102,16 @@ fn voltage_condition(alarm: PowerAlarm) -> MachineCondition {
     const NEXT_STEP: &str = "Use the power supply that is made for this board and a short, thick cable. Give USB disks their own power.";
     match alarm {
         PowerAlarm { is_active: true, .. } => MachineCondition::problem(
-            "voltage",
+            ProblemKind::UnderVoltage,
             "voltage too low",
             "The power supply is too weak. The node can crash, and its card can lose data.",
-            NEXT_STEP,
+            Remedy::new().physical(NEXT_STEP, PhysicalTask::ReplacePowerSupply),
         ),
         PowerAlarm { has_occurred: true, .. } => MachineCondition::problem(
-            "voltage",
+            ProblemKind::UnderVoltage,
             "voltage was too low",
             "The power supply was too weak at times since the node started.",
-            NEXT_STEP,
+            Remedy::new().physical(NEXT_STEP, PhysicalTask::ReplacePowerSupply),
         ),
         _ => MachineCondition::good("power ok"),
     }
@@ -117,38 +122,50 @@ fn clock_condition(is_synchronized: bool) -> MachineCondition {
         return MachineCondition::good("clock ok");
     }
     MachineCondition::problem(
-        TIME_SERVER_CHECK,
+        ProblemKind::NoTimeServer,
         "clock not set",
         "No time server sets the clock of this node, so its time can be wrong.",
-        "Allow UDP port 123 to the internet, or name a server of your network: `NTP=` in /etc/systemd/timesyncd.conf.",
+        Remedy::new()
+            .physical("Allow UDP port 123 to the internet", PhysicalTask::ConfigureRouter)
+            .correct_file(
+                "Or name a server of your network with `NTP=` in /etc/systemd/timesyncd.conf",
+                "/etc/systemd/timesyncd.conf",
+            ),
+    )
+}
+
+fn faulty_disk_condition(disk: &MountedDisk) -> MachineCondition {
+    let mut remedy = Remedy::new().advise("Check that the data on it has a backup or a copy");
+    remedy = remedy.run("Restart the node, which checks its file systems", "reboot");
+    if !disk.has_system && !disk.has_data_directory {
+        remedy = remedy.advise("If the errors stay, unmount the disk, and repair it with e2fsck");
+    }
+    let (kind, text, state) = match (disk.is_read_only, disk.errors) {
+        (true, _) => (ProblemKind::ReadOnlyDisk, "disk is read-only".to_owned(), "has become read-only"),
+        (false, count) => {
+            let text = format!("{count} disk error{}", if count == 1 { "" } else { "s" });
+            (ProblemKind::FileSystemErrors, text, "has errors in its file system")
+        }
+    };
+    MachineCondition::problem(
+        kind,
+        text,
+        &format!("The {disk} {state}."),
+        remedy.followed_by(disk.replacement_remedy()),
     )
 }
 
 fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     const REPLACE_STORAGE: &str =
-        "Save the volumes of this node, and replace its card: see \"Recover from a loss\" in the manual.";
-    let mut conditions = Vec::new();
-    if storage.is_read_only == Some(true) {
-        conditions.push(MachineCondition::problem(
-            "read-only-disk", "disk is read-only",
-            "The kernel has made the disk read-only after an error. The node can neither store data nor start pods.",
-            REPLACE_STORAGE,
-        ));
-    }
-    if let Some(count @ 1..) = storage.file_system_errors {
-        conditions.push(MachineCondition::problem(
-            "file-system-errors",
-            format!("{count} disk error{}", if count == 1 { "" } else { "s" }),
-            "The file system on the disk has errors. They are often the first sign that a card fails.",
-            REPLACE_STORAGE,
-        ));
-    }
+        "Move the volumes of this node, and replace its storage: see \"Recover from a loss\" in the manual.";
+    let mut conditions: Vec<_> =
+        storage.list_faulty_disks().iter().take(MAX_LIST_ITEMS).map(faulty_disk_condition).collect();
     if storage.is_worn_out() {
         conditions.push(MachineCondition::problem(
-            "emmc-wear",
+            ProblemKind::EmmcWear,
             "eMMC worn out",
             "The eMMC chip has nearly reached the end of its life time.",
-            REPLACE_STORAGE,
+            Remedy::new().physical(REPLACE_STORAGE, PhysicalTask::ReplaceCard),
         ));
     } else if let Some(percent) = storage.used_life_percent {
         conditions.push(MachineCondition::good(format!("eMMC {percent} % worn")));

@@ -2,14 +2,14 @@
 
 use api_client::node::node_condition;
 use k8s_openapi::api::core::v1::Node;
+use machine_monitor::{OwnerInput, PhysicalTask, ProblemSeverity, Remedy, RemedyCommand};
 use resources::values::time::format_duration_without_years;
 use sys::format_size;
 
 use super::Diagnosis;
+use crate::object_key::ObjectKey;
 use crate::text::sanitize_optional_name;
 
-/// The name of the fault that an agent reports for a full disk. Disk pressure has the same cause, and so the same id.
-pub const DISK_FULL_CHECK: &str = "disk-full";
 /// A diagnosis names this many claims with a copy, and as many without one, so that its text is not truncated.
 const MAX_NAMED_CLAIMS: usize = 4;
 
@@ -44,8 +44,7 @@ pub enum CopyState {
 
 /// The claim whose data takes the most space on a disk.
 pub struct LargestVolume {
-    pub namespace: String,
-    pub name: String,
+    pub claim: ObjectKey,
     pub is_copy: bool,
     pub used_bytes: u64,
     pub disk_bytes: u64,
@@ -68,138 +67,171 @@ pub fn find_node_trouble(node: &Node) -> Option<NodeTrouble> {
 
 /// Returns `None` if the node works.
 pub fn diagnose_node(node: &Node, is_upgrading: bool) -> Option<Diagnosis> {
-    let (symptom, next_step) = match find_node_trouble(node)? {
-        NodeTrouble::Silent if is_upgrading => (
-            "has not returned from its upgrade yet, so its pods do not run",
-            "A restart takes a few minutes. After 15 minutes, switch the node off and on, which starts its previous system.",
-        ),
-        NodeTrouble::Silent => (
-            "no longer reports its state, so its pods do not run",
-            "Check its power supply and its network, then `journalctl -u bramble` on the node.",
-        ),
-        NodeTrouble::NotReady => (
-            "runs, but cannot start pods",
-            "Read `kube-config info` and `journalctl -u bramble` on the node.",
-        ),
-        NodeTrouble::MemoryPressure => (
-            "has little free memory, and evicts pods",
-            "Stop pods, or set `resources.limits.memory` for those that need most: `kubectl top pods -A`.",
-        ),
-        NodeTrouble::DiskPressure => (
-            "has little free disk space, and evicts pods",
-            "Delete volumes and files that are not needed. `kube-config volume ls` shows the size of each volume.",
-        ),
-        NodeTrouble::PidPressure => (
-            "runs too many processes, and evicts pods",
-            "Look for the pod that starts them: `ps -eLf` on the node.",
-        ),
-    };
     let name = sanitize_optional_name(node.metadata.name.as_deref());
+    let trouble = find_node_trouble(node)?;
+    let (symptom, consequence, remedy) = match trouble {
+NodeTrouble::Silent if is_upgrading => ("has not returned from its upgrade yet", "so its pods do not run",
+ Remedy::new().physical("A restart takes a few minutes. After 15 minutes, switch the node off and on, which starts its previous system", PhysicalTask::PowerCycle)),
+NodeTrouble::Silent => ("no longer reports its state", "and the cluster cannot tell why. Its pods count as stopped",
+ Remedy::new().physical(format!("If {name} is off, switch it on"), PhysicalTask::PowerOn)
+ .physical("If it is on, check its network connection, and that no other device has its address", PhysicalTask::CheckNetwork).inspect_agent_log()),
+NodeTrouble::NotReady => ("is not ready", "and cannot start pods", Remedy::new().inspect("See the faults of the node", "kube-config info").inspect_agent_log()),
+NodeTrouble::MemoryPressure => ("has little free memory", "and evicts pods",
+ Remedy::new().inspect("See which pods use the most memory", "kubectl top pods -A --sort-by=memory").advise("Stop such a pod, or set its `resources.limits.memory`")),
+NodeTrouble::DiskPressure => ("has little free disk space", "and evicts pods",
+ Remedy::new().inspect("See the size of each volume", "kube-config volume ls").physical(format!("Delete files on {name} that you do not need"), PhysicalTask::FreeDiskSpace)),
+NodeTrouble::PidPressure => ("runs too many processes", "and evicts pods", Remedy::new().inspect("Look for the program that starts them", "ps -eLf")),
+};
     let ready = node_condition(node, "Ready").filter(|condition| condition.status == "False");
     let message = ready.and_then(|condition| condition.message.as_deref()).unwrap_or_default();
-    Some(Diagnosis::new(format!("The node {name} {symptom}."), next_step).with_detail(message))
+    let is_down = matches!(trouble, NodeTrouble::Silent | NodeTrouble::NotReady);
+    let diagnosis =
+        Diagnosis::new(format!("The node {name} {symptom}, {consequence}."), remedy.on_node(&name))
+            .with_headline(format!("{name} {symptom}"))
+            .with_severity(if is_down { ProblemSeverity::Down } else { ProblemSeverity::AtRisk });
+    Some(diagnosis.with_detail(message))
+}
+
+/// For a silent node whose agent answers other nodes, so that it has power and a network.
+pub fn diagnose_answering_node(name: &str) -> Diagnosis {
+    let remedy = Remedy::new().inspect("See the faults of the node", "kube-config info").inspect_agent_log();
+    let explanation = format!(
+        "The node {name} no longer reports its state, although its agent runs. Its pods count as stopped."
+    );
+    Diagnosis::new(explanation, remedy.on_node(name))
+        .with_headline(format!("{name} no longer reports its state"))
 }
 
 /// Adds to the diagnosis of a silent node what happens to its pods and volumes.
-pub fn diagnose_lost_node(node: Diagnosis, claims: &[StrandedClaim]) -> Diagnosis {
-    let Diagnosis { explanation, next_step, .. } = node;
-    if claims.is_empty() {
-        let consequence = "Controllers replace them on other nodes after a delay, if they can run there.";
-        return Diagnosis::new(format!("{explanation} {consequence}"), next_step);
+pub fn diagnose_lost_node(name: &str, node: Diagnosis, claims: &[StrandedClaim]) -> Diagnosis {
+    let fact = match claims {
+        [] => "Controllers replace them on other nodes after a delay, except the pods of StatefulSets.",
+        _ => "Pods with a local volume on this node do not start on other nodes.",
+    };
+    let node = node.with_fact(fact).with_later_steps(plan_recovery(claims));
+    // The replacement is offered when no more data waits for its recovery.
+    if claims.iter().any(|claim| claim.copy != CopyState::Missing || claim.backup_age_seconds.is_some()) {
+        return node;
     }
-    Diagnosis::new(
-        format!("{explanation} Pods with a local volume on this node do not start on other nodes."),
-        format!("{next_step} {}", describe_recovery(claims)),
-    )
+    let join = RemedyCommand::new("kube-config enable-worker").input(OwnerInput::NodeAddress);
+    let mut steps = Remedy::new()
+.physical(format!("If {name} no longer boots, keep its card, and start it with a new card and the same name"), PhysicalTask::ReplaceCard)
+.then_run("Join it with the address of a running node. If it needs a token, `kube-config token` on that node prints one", join).on_node(name);
+    if claims.is_empty() {
+        steps = steps.run(
+            "Only if the node is off and will not return, remove it",
+            ObjectKey::node(name).kubectl_command("delete"),
+        );
+    }
+    node.with_later_steps(steps)
 }
 
 pub fn diagnose_removed_node(name: &str, claims: &[StrandedClaim]) -> Diagnosis {
-    if claims.is_empty() {
-        let explanation = format!("The node {name} is not in the cluster, so its pods do not run.");
-        return Diagnosis::new(
-            explanation,
-            "Wait until they are replaced, or correct `nodeName` in the pods.",
-        );
-    }
-    Diagnosis::new(
-        format!(
-            "The node {name} is not in the cluster, so pods with a local volume on this node cannot start."
+    let (consequence, step) = match claims {
+        [] => {
+            ("its pods do not run", "Wait until they are replaced, or correct `nodeName` in their workloads")
+        }
+        _ => (
+            "pods with a local volume on this node cannot start",
+            "If the node still works, restart it or join it again",
         ),
-        format!(
-            "Join the node again, or delete the claims that you no longer need. {}",
-            describe_recovery(claims)
-        ),
-    )
+    };
+    let remedy = Remedy::new().advise(step).followed_by(plan_recovery(claims));
+    Diagnosis::new(format!("The node {name} is not in the cluster, so {consequence}."), remedy)
+        .with_headline(format!("{name} is not in the cluster"))
 }
 
-fn describe_recovery(claims: &[StrandedClaim]) -> String {
-    let (mut commands, mut names_without_copy) = (Vec::new(), Vec::new());
+/// Returns the steps that bring the claims of a lost node to other nodes. Copies come first, because a copy determines
+/// its node, and `volume restore` then chooses the node that has the other volumes of the same pods.
+pub fn plan_recovery(claims: &[StrandedClaim]) -> Remedy {
+    let (mut recoveries, mut restores, mut names_without_data) = (Vec::new(), Vec::new(), Vec::new());
+    let mut fallbacks = Remedy::new();
     for StrandedClaim { name, copy, backup_age_seconds } in claims {
-        let command = format!("`kube-config volume recover {name}`");
-        match *copy {
-            CopyState::Complete { age_seconds } => {
+        let recover = RemedyCommand::new("kube-config volume recover").arg(name);
+        let restore = RemedyCommand::new("kube-config volume restore").arg(name);
+        match (*copy, backup_age_seconds.map(format_duration_without_years)) {
+            (CopyState::Complete { age_seconds }, _) => {
                 let age = format_duration_without_years(i64::try_from(age_seconds).unwrap_or(i64::MAX));
-                commands.push(format!("{command} (the copy is {age} old)"));
+                recoveries.push((format!("the copy of {name}, which is {age} old"), recover));
             }
-            CopyState::Unknown if backup_age_seconds.is_some() => commands.push(format!(
-                "{command}, or `kube-config volume restore {name}` if the node of the copy is lost too"
-            )),
-            CopyState::Unknown => commands.push(format!("{command} (the node of the copy has not answered)")),
-            CopyState::Missing => match backup_age_seconds.map(format_duration_without_years) {
-                Some(age) => {
-                    commands.push(format!("`kube-config volume restore {name}` (the backup is {age} old)"))
+            (CopyState::Unknown, backup_age) => {
+                recoveries.push((format!("the copy of {name}, whose node has not answered"), recover));
+                if let Some(age) = backup_age {
+                    fallbacks = fallbacks.run(
+                        format!(
+                            "Only if the node of the copy is lost too, use the backup, which is {age} old"
+                        ),
+                        restore,
+                    );
                 }
-                None => names_without_copy.push(name.clone()),
-            },
+            }
+            (CopyState::Missing, Some(age)) => {
+                restores.push((format!("the backup of {name}, which is {age} old"), restore))
+            }
+            (CopyState::Missing, None) => names_without_data.push(name.as_str()),
         }
     }
-    let join_first = |items: &[String]| items[..items.len().min(MAX_NAMED_CLAIMS)].join(", ");
-    let mut sentences = Vec::new();
-    if !commands.is_empty() {
-        sentences.push(format!(
-            "If the node does not return, continue on another node: {}.",
-            join_first(&commands)
-        ));
+    let has_more = (recoveries.len() + restores.len()).max(names_without_data.len()) > MAX_NAMED_CLAIMS;
+    let mut remedy = Remedy::new();
+    for (source, command) in recoveries.into_iter().chain(restores).take(MAX_NAMED_CLAIMS) {
+        remedy = match remedy.is_empty() {
+            true => remedy.run(format!("If the node does not return, continue with {source}"), command),
+            false => remedy.then_run(format!("Then continue with {source}"), command),
+        };
     }
-    if !names_without_copy.is_empty() {
-        let names = join_first(&names_without_copy);
-        sentences
-            .push(format!("There is no copy of {names}, so only the node or a backup file has that data."));
+    if !names_without_data.is_empty() {
+        names_without_data.truncate(MAX_NAMED_CLAIMS);
+        let names = names_without_data.join(", ");
+        remedy = remedy
+            .advise(format!("There is no copy of {names}, so only the node or a backup file has that data"));
     }
-    if commands.len().max(names_without_copy.len()) > MAX_NAMED_CLAIMS {
-        sentences.push("`kube-config volume ls` lists the other claims.".to_owned());
+    if has_more {
+        return remedy.inspect("See the other claims", "kube-config volume ls");
     }
-    sentences.join(" ")
+    remedy.followed_by(fallbacks)
 }
 
-pub fn diagnose_cordoned_node(name: &str) -> Diagnosis {
+fn move_command(claim: &ObjectKey, target: &str) -> RemedyCommand {
+    RemedyCommand::new("kube-config volume move").arg(claim).arg(target)
+}
+
+/// `claims` have their volumes on the node, and `target` can take them.
+pub fn diagnose_cordoned_node(name: &str, claims: &[ObjectKey], target: Option<&str>) -> Diagnosis {
+    let mut remedy = Remedy::new().run(
+        "When your work on the node is done, allow pods again",
+        RemedyCommand::new("kubectl uncordon").arg(name),
+    );
+    if let Some(target) = target {
+        for claim in claims.iter().take(MAX_NAMED_CLAIMS) {
+            remedy = remedy
+                .run(format!("Or move {claim} and its pods to another node"), move_command(claim, target));
+        }
+    }
     Diagnosis::new(
         format!("The node {name} is drained or cordoned, and pods wait that cannot run on another node."),
-        format!(
-            "When your work on the node is done: `kubectl uncordon {name}`. Pods with a local volume can also move with it: `kube-config volume move NAMESPACE/CLAIM NODE`."
-        ),
+        remedy,
     )
+    .with_headline(format!("{name} is cordoned"))
+    .with_severity(ProblemSeverity::AtRisk)
 }
 
-/// Adds to the diagnosis of a full disk which volume has filled it.
-pub fn diagnose_full_volume(disk: &Diagnosis, volume: &LargestVolume) -> Diagnosis {
-    let LargestVolume { namespace, name, .. } = volume;
-    let (data, remedy) = if volume.is_copy {
-        let command =
-            format!("kubectl annotate pvc -n {namespace} {name} --overwrite bramble.io/copy-node=NODE");
-        ("copy", format!("Keep the copy on a node with more space: `{command}`."))
-    } else {
-        let command = format!("kube-config volume move {namespace}/{name} NODE");
-        ("volume", format!("Delete files in the volume, or move it to a node with more space: `{command}`."))
-    };
-    let (used, size) = (format_size(volume.used_bytes), format_size(volume.disk_bytes));
-    Diagnosis::new(
-        format!(
-            "{} The {data} of the claim {namespace}/{name} uses {used} of the disk's {size}.",
-            disk.explanation
+/// Adds to the diagnosis of a full disk which volume is the largest. `target` has room for that volume.
+pub fn diagnose_full_volume(disk: Diagnosis, volume: &LargestVolume, target: Option<&str>) -> Diagnosis {
+    let claim = &volume.claim;
+    let steps = match target {
+        Some(target) if volume.is_copy => Remedy::new().run(
+            "Keep the copy on a node with more space",
+            claim.kubectl_command("annotate --overwrite").arg(format!("bramble.io/copy-node={target}")),
         ),
-        format!("{remedy} `kube-config volume ls` shows the size of each volume."),
-    )
+        Some(target) => {
+            Remedy::new().run("Move the volume to a node with more space", move_command(claim, target))
+        }
+        None => Remedy::new(),
+    };
+    let data = if volume.is_copy { "copy" } else { "volume" };
+    let (used, size) = (format_size(volume.used_bytes), format_size(volume.disk_bytes));
+    disk.with_fact(format!("The {data} of the claim {claim} uses {used} of the disk's {size}."))
+        .with_later_steps(steps)
 }
 
 #[cfg(test)]

@@ -1,76 +1,99 @@
 //! Explains problems of workloads, claims, Services and Ingresses.
 
-use k8s_openapi::api::apps::v1::Deployment;
+use machine_monitor::{Remedy, RemedyCommand};
 use resources::rules::quota::{EXCEEDED_QUOTA_PREFIX, FAILED_QUOTA_PREFIX};
 
 use super::Diagnosis;
+use super::pod::GENERAL_CORRECTION;
+use crate::object_key::ObjectKey;
 
-/// Other problems of a Deployment show in its pods.
-pub fn diagnose_deployment(deployment: &Deployment) -> Option<Diagnosis> {
-    let mut conditions = deployment.status.as_ref()?.conditions.iter().flatten();
-    let failure = conditions.find(|condition| {
-        condition.type_ == "ReplicaFailure"
-            && condition.status == "True"
-            && condition.reason.as_deref() == Some("FailedCreate")
-    })?;
-    Some(diagnose_failed_creation("Deployment", failure.message.as_deref().unwrap_or_default()))
+/// States a fact whose cause is unknown.
+pub fn diagnose_without_cause(object: &ObjectKey, fact: impl AsRef<str>) -> Diagnosis {
+    Diagnosis::new(fact, object.describe_step().followed_by(object.correction_step(GENERAL_CORRECTION)))
 }
 
-pub fn diagnose_failed_creation(kind: &str, message: &str) -> Diagnosis {
-    let next_step = if message.contains("service account") || message.contains("serviceaccount") {
-        "Create the ServiceAccount, or correct `serviceAccountName`."
-    } else if message.contains("bramble-unfinished-restore") {
-        "Its pods start within a minute after `kube-config auto-backup restore --namespace` has finished."
+pub fn diagnose_failed_creation(workload: &ObjectKey, message: &str) -> Diagnosis {
+    let kubectl = |words| RemedyCommand::kubectl(&workload.namespace, words);
+    let read_refusal = Remedy::new().inspect(
+        "Read why the API refuses the pods",
+        kubectl("get events --field-selector reason=FailedCreate"),
+    );
+    let (cause, remedy) = if message.contains("bramble-unfinished-restore") {
+        let text =
+            "Its pods start within a minute after `kube-config auto-backup restore --namespace` has finished";
+        ("The restore of its namespace has not finished.", Remedy::new().advise(text))
+    } else if message.contains("serviceaccount ") && message.contains("not found") {
+        let correction =
+            workload.correction_step("Create the ServiceAccount, or correct `serviceAccountName`");
+        ("Its ServiceAccount does not exist.", correction)
     } else if message.contains(EXCEEDED_QUOTA_PREFIX) || message.contains(FAILED_QUOTA_PREFIX) {
-        "Set or lower `resources` of the pods, or raise the quota: `kubectl describe quota`."
+        let correction = workload.correction_step("Raise the quota, or set or lower `resources`");
+        (
+            "A ResourceQuota refuses them.",
+            Remedy::new().inspect("See the quota", kubectl("describe quota")).followed_by(correction),
+        )
+    } else if message.contains("failed calling webhook") {
+        (
+            "An admission webhook does not answer.",
+            read_refusal.advise("Repair the application that serves the webhook"),
+        )
     } else {
-        "Correct the template of its pods, or the policy that refuses them."
+        ("", read_refusal.followed_by(workload.correction_step(GENERAL_CORRECTION)))
     };
-    Diagnosis::new(format!("The {kind} cannot create pods."), next_step).with_detail(message)
+    Diagnosis::new(format!("The {} cannot create pods.", workload.kind), remedy)
+        .with_fact(cause)
+        .with_detail(message)
 }
 
-pub fn diagnose_failed_job(message: &str) -> Diagnosis {
-    Diagnosis::new("The Job has failed.", "The logs of its pods show why.").with_detail(message)
+pub fn diagnose_unbound_claim(claim: &ObjectKey) -> Diagnosis {
+    let correction = "If no class or volume fits, create the claim again with another `storageClassName`, `accessModes` or size";
+    let remedy = claim
+        .describe_step()
+        .inspect("See the storage classes and volumes", "kubectl get storageclasses,pv")
+        .correct_object(correction, &claim.kind, &claim.namespace, &claim.name);
+    Diagnosis::new("The PersistentVolumeClaim has no volume.", remedy)
+        .with_headline(format!("The claim {claim} has no volume"))
 }
 
-/// Explains the newest event of a claim without a volume. A claim that waits for its first pod has no problem.
-pub fn diagnose_claim_event(reason: &str, message: &str) -> Option<Diagnosis> {
-    let next_step = match reason {
-        "ProvisioningFailed" => "Compare the claim with `kubectl get storageclasses`, and create it again.",
-        "FailedBinding" => "Create a PersistentVolume that fits, or a claim with a `storageClassName`.",
-        "ExternalProvisioning" => "Check that the provisioner of its storage class runs.",
-        _ => return None,
-    };
-    Some(Diagnosis::new("The PersistentVolumeClaim has no volume.", next_step).with_detail(message))
+pub fn diagnose_lost_claim(claim: &ObjectKey) -> Diagnosis {
+    let remedy = Remedy::new()
+        .inspect("See whether a node or a backup has the data", "kube-config volume ls")
+        .advise("If you created the PersistentVolume yourself, create it again");
+    Diagnosis::new("The PersistentVolumeClaim has lost its volume.", remedy)
+        .with_headline(format!("The claim {claim} has lost its volume"))
 }
 
-pub fn diagnose_lost_claim() -> Diagnosis {
-    let next_step =
-        "Create the PersistentVolume again, or delete the claim and restore its data from a backup.";
-    Diagnosis::new("The PersistentVolumeClaim has lost its volume.", next_step)
-}
-
-pub fn diagnose_service_without_ready_endpoints(has_endpoints: bool) -> Diagnosis {
-    if has_endpoints {
-        Diagnosis::new("No pod of the Service is ready.", "The pages of its pods show why.")
+pub fn diagnose_service_without_endpoints(service: &ObjectKey, selects_pods: bool) -> Diagnosis {
+    const FACT: &str = "The Service has no endpoints.";
+    let diagnosis = if selects_pods {
+        diagnose_without_cause(service, FACT)
     } else {
-        let next_step = "Start its pods, or compare its `selector` with `kubectl get pods --show-labels`.";
-        Diagnosis::new("The Service has no endpoints.", next_step)
-    }
+        let remedy = Remedy::new()
+            .inspect(
+                "See the labels of the pods",
+                RemedyCommand::kubectl(&service.namespace, "get pods --show-labels"),
+            )
+            .followed_by(
+                service.correction_step("Create the workload if it is missing, or correct `selector`"),
+            );
+        Diagnosis::new(FACT, remedy).with_fact("Its selector matches no running pod.")
+    };
+    diagnosis.with_headline(format!("The Service {service} leads to no pod"))
 }
 
-pub fn diagnose_missing_backend_service(service: &str) -> Diagnosis {
-    let next_step = "Create the Service in the namespace of the Ingress, or correct its name in `backend`.";
-    Diagnosis::new(
-        format!("A backend of the Ingress does not exist. There is no Service {service}."),
-        next_step,
-    )
+pub fn diagnose_missing_backend_service(ingress: &ObjectKey, service: &str) -> Diagnosis {
+    let correction = "Create the Service in the same namespace, or correct its name under `backend`";
+    diagnose_missing_backend(ingress, correction).with_fact(format!("There is no Service {service}."))
 }
 
-pub fn diagnose_missing_backend_port(service: &str, port: &str) -> Diagnosis {
-    let next_step = "In `backend`, use the `port` or `name` of a port of the Service, not its `targetPort`.";
-    Diagnosis::new(
-        format!("A backend of the Ingress does not exist. The Service {service} has no port {port}."),
-        next_step,
-    )
+pub fn diagnose_missing_backend_port(ingress: &ObjectKey, service: &str, port: &str) -> Diagnosis {
+    let correction =
+        "Use the `port` or `name` of a port of the Service, not its `targetPort`, under `backend`";
+    diagnose_missing_backend(ingress, correction)
+        .with_fact(format!("The Service {service} has no port {port}."))
+}
+
+fn diagnose_missing_backend(ingress: &ObjectKey, correction: &str) -> Diagnosis {
+    Diagnosis::new("A backend of the Ingress does not exist.", ingress.correction_step(correction))
+        .with_headline(format!("The site {ingress} lacks a backend"))
 }

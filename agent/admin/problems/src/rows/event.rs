@@ -4,9 +4,7 @@ use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use serde::Serialize;
 
 use super::{StatusStyle, TableRow};
-use crate::text::{
-    MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_optional_name, sanitize_text,
-};
+use crate::text::{MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_optional_name, sanitize_text};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -28,7 +26,6 @@ impl EventRow {
     pub fn object_name(&self) -> &str {
         self.object.split_once('/').map_or("", |(_, name)| name)
     }
-
 
     pub fn status_style(&self) -> StatusStyle {
         match self.type_.as_str() {

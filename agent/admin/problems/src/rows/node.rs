@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api_client::node::{is_node_ready, node_condition};
+use api_client::node::{SELF_TEST_FAILED_CONDITION, failed_self_test, is_node_ready, node_condition};
 use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -58,6 +58,8 @@ pub struct NodeRow {
     pub ready_transition_time: ObjectTime,
     #[serde(skip)]
     pub is_cordoned: bool,
+    #[serde(skip)]
+    pub has_failed_self_test: bool,
     /// True from the drain for an upgrade until the node has reported the result.
     #[serde(skip)]
     pub is_upgrading: bool,
@@ -130,6 +132,7 @@ impl TableRow for NodeRow {
                 .and_then(|ready| ready.last_transition_time.as_ref())
                 .into(),
             is_cordoned: unschedulable,
+            has_failed_self_test: failed_self_test(node).is_some(),
             is_upgrading,
             labels: node.metadata.labels.clone().unwrap_or_default(),
             update_available: update.map(|version| sanitize_name(version)),
@@ -149,6 +152,7 @@ fn node_status_text(node: &Node, unschedulable: bool) -> String {
     };
     let pressures = ["MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"];
     let pressures = pressures.into_iter().filter(|type_| condition_status(type_) == Some("True"));
+    let pressures = pressures.chain(failed_self_test(node).map(|_| SELF_TEST_FAILED_CONDITION));
     let cordon_status = unschedulable.then_some("SchedulingDisabled");
     std::iter::once(ready).chain(pressures).chain(cordon_status).collect::<Vec<_>>().join(", ")
 }

@@ -8,10 +8,12 @@ use machine_monitor::PodUsageSample;
 use serde::Serialize;
 use sys::format_size;
 
+use super::pod_health::PodHealth;
 use super::pod_resources::{ContainerRow, RequestedResources, format_resource_list};
 use super::{NodeRow, StatusStyle, TableRow};
-use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
-use crate::text::encode_url_component;
+use crate::diagnosis::Diagnosis;
+use crate::diagnosis::pod::failing_container;
+use crate::object_key::ObjectKey;
 use crate::text::{
     MAX_LIST_ITEMS, ObjectTime, format_millicores, sanitize_name, sanitize_names, sanitize_optional_name,
 };
@@ -30,7 +32,7 @@ pub struct PodRow {
     #[serde(rename = "podIP")]
     pub pod_ip: String,
     pub creation_timestamp: ObjectTime,
-    /// Why the pod does not run.
+    /// Why the pod does not run. The pages set it with `explain_pod`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Diagnosis>,
     /// `DashboardStatus::new` sets it from the report of the pod's node.
@@ -38,6 +40,10 @@ pub struct PodRow {
     pub usage: Option<PodUsageSample>,
     #[serde(skip)]
     pub uid: String,
+    #[serde(skip)]
+    pub health: PodHealth,
+    #[serde(skip)]
+    pub(crate) is_static: bool,
     /// The container with the problem comes first.
     #[serde(skip)]
     pub containers: Vec<ContainerRow>,
@@ -89,11 +95,14 @@ impl PodOwner {
 }
 
 impl PodRow {
-    /// The path of the pod's page.
-    pub fn page_path(&self) -> String {
-        format!("/pods/{}/{}", encode_url_component(&self.namespace), encode_url_component(&self.name))
+    pub(crate) fn key(&self) -> ObjectKey {
+        ObjectKey::new("Pod", &self.namespace, &self.name)
     }
 
+    /// The path of the pod's page.
+    pub fn page_path(&self) -> String {
+        self.key().page_path()
+    }
 
     /// Empty if the usage is unknown.
     pub fn cpu_text(&self) -> String {
@@ -130,12 +139,6 @@ impl PodRow {
         self.node_constraints
             .as_ref()
             .is_some_and(|spec| pod_spec_allows_node(spec, &node.name, &node.labels))
-    }
-
-    /// Whether the pod waits for its containers to start or to become ready.
-    pub fn is_starting(&self) -> bool {
-        let is_on_node = !self.node_name.is_empty() && !self.is_terminating();
-        is_on_node && self.status_style() == StatusStyle::InProgress
     }
 
     /// Whether the pod has neither succeeded nor failed.
@@ -182,7 +185,9 @@ impl TableRow for PodRow {
             node_name: sanitize_optional_name(pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref())),
             pod_ip: sanitize_optional_name(status.pod_ip.as_deref()),
             creation_timestamp: pod.metadata.creation_timestamp.as_ref().into(),
-            problem: diagnose_pod(pod),
+            problem: None,
+            health: PodHealth::new(pod),
+            is_static: controller_of(&pod.metadata).is_some_and(|owner| owner.kind == "Node"),
             usage: None,
             uid: sanitize_optional_name(pod.metadata.uid.as_deref()),
             containers: container_rows(pod),
@@ -446,7 +451,7 @@ mod tests {
         object["status"]["containerStatuses"] = json!([crashed]);
         let row = pod_row(object);
         assert_eq!(names(&row), ["b", "a", "setup"]);
-        assert!(row.problem.is_some());
+        assert!(row.health.failure.is_some());
     }
 
     #[test]

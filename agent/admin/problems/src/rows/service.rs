@@ -45,7 +45,6 @@ impl ServiceRow {
     pub fn accepts_port(&self, port: &str) -> bool {
         self.backend_ports.as_ref().is_none_or(|ports| ports.iter().any(|known_port| known_port == port))
     }
-
 }
 
 impl TableRow for ServiceRow {

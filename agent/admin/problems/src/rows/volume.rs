@@ -16,6 +16,7 @@ pub struct VolumeRow {
     pub node_name: String,
     /// Empty unless the volume is copied.
     pub copy_node_name: String,
+    pub has_failed_transfer: bool,
     backup_time: Option<Timestamp>,
     pub test_restore_time: Option<Timestamp>,
 }
@@ -45,6 +46,7 @@ impl TableRow for VolumeRow {
             }),
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
+            has_failed_transfer: local.as_ref().is_some_and(|local| local.transfer_error.is_some()),
             backup_time: read_backup_time(volume),
             test_restore_time: volume
                 .metadata

@@ -3,21 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, UpdateImpact};
 use volume_rules::{StoredVolumeKind, find_newest_copy};
 
-use crate::collector::{ObjectKey, ProblemCause, ProblemCollector};
 use super::{ProblemSources, add_pod_with_workload};
 use crate::cluster_cache::ClusterCache;
-use crate::machines::{MachineCache, MachineSummary};
+use crate::collector::{ProblemCause, ProblemCollector};
 use crate::diagnosis::cluster::{diagnose_lost_leader, diagnose_voters};
-use crate::diagnosis::machine::TIME_SERVER_CHECK;
 use crate::diagnosis::node::{
-    CopyState, DISK_FULL_CHECK, LargestVolume, NodeTrouble, StrandedClaim, diagnose_cordoned_node,
+    CopyState, LargestVolume, NodeTrouble, StrandedClaim, diagnose_answering_node, diagnose_cordoned_node,
     diagnose_full_volume, diagnose_lost_node, diagnose_removed_node,
 };
 use crate::diagnosis::{Diagnosis, diagnose_fault};
-use crate::text::ObjectTime;
+use crate::machines::MachineCache;
+use crate::object_key::ObjectKey;
 use crate::rows::{ClaimRow, NodeRow, PodRow, VolumeRow};
+use crate::text::ObjectTime;
 
 /// A node restarts for its upgrade within a few minutes, also if it returns to its previous system.
 const MAX_UPGRADE_DOWNTIME: SignedDuration = SignedDuration::from_mins(15);
@@ -27,29 +28,31 @@ const MAX_UPGRADE_DURATION: SignedDuration = SignedDuration::from_hours(1);
 const LARGE_VOLUME_DIVISOR: u64 = 10;
 /// A disk is nearly full if its free space is below its size divided by this number.
 const FULL_DISK_DIVISOR: u64 = 5;
-/// A silent node and a removed node have the same id, because the removal does not bring back the node's volumes.
-const LOST_NODE_REASON: &str = "Lost";
 /// These checks fail on several nodes for the same cause, so they are one problem.
-const CLUSTER_WIDE_CHECKS: [&str; 2] = [TIME_SERVER_CHECK, "store-quota"];
+const CLUSTER_WIDE_KINDS: [ProblemKind; 4] = [
+    ProblemKind::NoTimeServer,
+    ProblemKind::StoreQuota,
+    ProblemKind::RangeOverlap,
+    ProblemKind::FloatingAddressHolder,
+];
 
 /// Needs no object of the API, which is unavailable without a leader.
-pub(super) fn add_leader_problem(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
-    let ProblemSources { cache, raft, machines, now } = *sources;
+pub(super) fn add_leader_problem(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
+    let ProblemSources { cache, raft, machines, now, .. } = *sources;
     let is_upgrading = |name: &String| cache.nodes.get("", name).is_some_and(|node| node.is_upgrading);
     let is_planned = matches!(&raft.voters[..], [voter] if is_upgrading(voter))
-        && is_within(ObjectTime(cache.leaderless_since()), MAX_UPGRADE_DOWNTIME, now);
+        && ObjectTime(cache.leaderless_since()).is_within(MAX_UPGRADE_DOWNTIME, now);
     if raft.leader.is_some() || is_planned {
         return;
     }
     let cluster = ObjectKey::default();
-    let cause =
-        problems.add_blocking_problem(cluster.problem_id("NoLeader"), cluster, diagnose_lost_leader(raft));
+    let cause = problems.add_blocking_problem(ProblemKind::NoLeader, cluster, diagnose_lost_leader(raft));
     for voter in raft.voters.iter().filter(|voter| machines.silent_nodes().contains(*voter)) {
         problems.add_named_object(cause, ObjectKey::node(voter));
     }
 }
 
-pub(super) fn add_majority_problem(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
+pub(super) fn add_majority_problem(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     let ProblemSources { cache, raft, now, .. } = *sources;
     let voters = raft.voters.iter().filter_map(|name| cache.nodes.get("", name));
     let silent_voters: Vec<&str> = voters
@@ -60,84 +63,119 @@ pub(super) fn add_majority_problem(problems: &mut ProblemCollector<'_>, sources:
         && let Some(diagnosis) = diagnose_voters(raft.voters.len(), &silent_voters)
     {
         let cluster = ObjectKey::default();
-        problems.add_blocking_problem(cluster.problem_id("NoSpareVoter"), cluster, diagnosis);
+        problems.add_blocking_problem(ProblemKind::NoSpareVoter, cluster, diagnosis);
     }
 }
 
-pub(super) fn add_node_problems(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
+pub(super) fn add_node_problems(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     let ProblemSources { cache, now, .. } = *sources;
     let mut waiting_pods = find_waiting_pods(cache);
     for node in cache.nodes.rows() {
         let pods = waiting_pods.remove(node.name.as_str()).unwrap_or_default();
         let has_overdue_pod = pods.iter().any(|pod| {
-            pod.node_name.is_empty() && !is_within(pod.creation_timestamp, MAX_UPGRADE_DURATION, now)
+            pod.node_name.is_empty() && !pod.creation_timestamp.is_within(MAX_UPGRADE_DURATION, now)
         });
         let cause = if is_planned_upgrade(node, now) && !(node.ready && has_overdue_pod) {
             ProblemCause::PlannedUpgrade
         } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, !pods.is_empty(), sources)
         {
-            let key = ObjectKey::node(&node.name);
-            problems.add_blocking_problem(key.problem_id(reason), key, diagnosis)
+            add_node_problem(problems, &node.name, reason, diagnosis)
         } else {
             continue;
         };
-        add_dependents(problems, cause, cache, &node.name, &pods);
+        add_dependents(problems, cause, sources, &node.name, &pods);
     }
     // Pods that are still bound to a removed node are deleted within a minute, but its volumes stay.
     let volume_nodes = cache.volumes.rows().filter(|volume| volume.claim.is_some());
     let volume_nodes = volume_nodes.map(|volume| volume.node_name.as_str());
     let removed_nodes: BTreeSet<&str> = volume_nodes.chain(waiting_pods.keys().copied()).collect();
     for name in removed_nodes.into_iter().filter(|name| cache.is_node_removed(name)) {
-        let (key, diagnosis) =
-            (ObjectKey::node(name), diagnose_removed_node(name, &stranded_claims(name, sources)));
-        let cause = problems.add_blocking_problem(key.problem_id(LOST_NODE_REASON), key, diagnosis);
-        add_dependents(problems, cause, cache, name, waiting_pods.get(name).map_or(&[], Vec::as_slice));
+        // A removed node keeps the id of a silent node, because the removal does not bring back the node's volumes.
+        let (reason, diagnosis) =
+            find_reported_cause(name, sources.machines, |fault| fault.is(ProblemKind::NodeDeleted))
+                .unwrap_or_else(|| {
+                    (
+                        ProblemKind::NodeLost.reason(),
+                        diagnose_removed_node(name, &stranded_claims(name, sources)),
+                    )
+                });
+        let cause = add_node_problem(problems, name, reason, diagnosis);
+        add_dependents(problems, cause, sources, name, waiting_pods.get(name).map_or(&[], Vec::as_slice));
     }
 }
 
-pub(super) fn add_machine_problems(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
+pub(super) fn add_machine_problems(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     for machine in sources.machines.machines() {
         let is_upgrading = sources.cache.nodes.get("", &machine.name).is_some_and(|node| node.is_upgrading);
         for condition in machine.conditions() {
-            let Some(mut diagnosis) = condition.problem else { continue };
-            if is_upgrading && machine.is_start_fault(&condition.check) {
+            let Some(diagnosis) = condition.problem else { continue };
+            let mut diagnosis = locate_remedy(diagnosis, &condition.check, &machine.name);
+            if (is_upgrading && machine.is_start_fault(&condition.check))
+                || machine.is_symptom_of_failed_disk(&condition.check)
+            {
                 continue;
             }
-            if condition.check == DISK_FULL_CHECK {
+            if condition.check == ProblemKind::DiskFull.reason() {
                 diagnosis = blame_largest_volume(diagnosis, &machine.name, sources);
             }
-            let key = ObjectKey::node(&machine.name);
-            let id = match CLUSTER_WIDE_CHECKS.contains(&condition.check.as_str()) {
-                true => ObjectKey::default().problem_id(&condition.check),
-                false => key.problem_id(&condition.check),
-            };
-            let cause = match condition.check.as_str() {
-                // An update needs only the leader's clock, which the leader checks itself.
-                TIME_SERVER_CHECK => problems.add_problem(id, key, diagnosis),
-                _ => problems.add_blocking_problem(id, key, diagnosis),
-            };
+            let cause = add_node_problem(problems, &machine.name, &condition.check, diagnosis);
             problems.add_reporting_node(cause, &machine.name);
         }
     }
 }
 
+fn add_node_problem(
+    problems: &mut ProblemCollector,
+    name: &str,
+    reason: &str,
+    diagnosis: Diagnosis,
+) -> ProblemCause {
+    let node = ObjectKey::node(name);
+    let key = if is_cluster_wide(reason) {
+        ObjectKey::default().problem_key(reason)
+    } else {
+        node.problem_key(reason)
+    };
+    let cause = problems.add_problem_with_key(key, node, diagnosis);
+    // An update needs only the leader's clock, which the leader checks itself.
+    if reason != ProblemKind::NoTimeServer.reason() {
+        problems.set_update_impact(cause, UpdateImpact::Blocks);
+    }
+    cause
+}
+
+fn is_cluster_wide(reason: &str) -> bool {
+    CLUSTER_WIDE_KINDS.iter().any(|kind| kind.reason() == reason)
+}
+
+/// The steps in a node's report are meant for that node, unless the fault concerns the whole cluster.
+fn locate_remedy(diagnosis: Diagnosis, reason: &str, node_name: &str) -> Diagnosis {
+    let remedy = diagnosis.remedy.clone().on_node(node_name);
+    if is_cluster_wide(reason) { diagnosis } else { diagnosis.with_remedy(remedy) }
+}
+
+/// Returns the reason and the diagnosis of the first reported fault that explains why a node runs no pods.
+fn find_reported_cause<'a>(
+    name: &str,
+    machines: &'a MachineCache,
+    explains: fn(&NodeFault) -> bool,
+) -> Option<(&'a str, Diagnosis)> {
+    let fault = machines.machine(name)?.report.faults.iter().find(|fault| explains(fault))?;
+    Some((&fault.name, locate_remedy(diagnose_fault(fault), &fault.name, name)))
+}
+
 /// Whether a diagnosis needs the volumes and copies that the nodes store. Measuring them reads their directories.
-pub(crate) fn needs_stored_volumes(cache: &ClusterCache, machines: &MachineCache) -> bool {
+pub fn needs_stored_volumes(cache: &ClusterCache, machines: &MachineCache) -> bool {
     cache.volumes.rows().any(|volume| volume.claim.is_some() && cache.is_node_down(&volume.node_name))
         || cache.nodes.rows().any(|node| node.trouble == Some(NodeTrouble::DiskPressure))
         || machines
             .machines()
             .flat_map(|machine| &machine.report.faults)
-            .any(|fault| fault.name == DISK_FULL_CHECK)
-}
-
-/// An unknown time is not within the limit, so that it cannot hide a problem forever.
-fn is_within(time: ObjectTime, limit: SignedDuration, now: Timestamp) -> bool {
-    time.0.is_some_and(|time| now.duration_since(time) < limit)
+            .any(|fault| fault.is(ProblemKind::DiskFull))
 }
 
 fn is_planned_upgrade(node: &NodeRow, now: Timestamp) -> bool {
-    let is_restarting = !node.ready && is_within(node.ready_transition_time, MAX_UPGRADE_DOWNTIME, now);
+    let is_restarting = !node.ready && node.ready_transition_time.is_within(MAX_UPGRADE_DOWNTIME, now);
     node.is_upgrading && (node.trouble.is_none() || is_restarting)
 }
 
@@ -147,47 +185,70 @@ fn diagnose_node_with_volumes<'a>(
     has_waiting_pods: bool,
     sources: &ProblemSources<'a>,
 ) -> Option<(&'a str, Diagnosis)> {
+    let ProblemSources { cache, machines, .. } = *sources;
     let Some((trouble, diagnosis)) = node.trouble.zip(node.problem.clone()) else {
-        return has_waiting_pods.then(|| ("Cordoned", diagnose_cordoned_node(&node.name)));
+        let is_awaited = |(claim, _): &(&ClaimRow, _)| cache.pods_waiting_for_claim(claim).next().is_some();
+        return has_waiting_pods.then(|| {
+            let claims = local_claims(cache, &node.name).filter(is_awaited);
+            let claims: Vec<_> =
+                claims.map(|(claim, _)| ObjectKey::claim(&claim.namespace, &claim.name)).collect();
+            (
+                ProblemKind::NodeCordoned.reason(),
+                diagnose_cordoned_node(&node.name, &claims, find_emptiest_node(&[&node.name], 0, sources)),
+            )
+        });
     };
     Some(match trouble {
         NodeTrouble::Silent => {
-            (LOST_NODE_REASON, diagnose_lost_node(diagnosis, &stranded_claims(&node.name, sources)))
+            let explains = |fault: &NodeFault| {
+                fault.is(ProblemKind::DuplicateNodeAddress) || fault.is(ProblemKind::MembershipLost)
+            };
+            find_reported_cause(&node.name, machines, explains).unwrap_or_else(|| {
+                let diagnosis = if machines.machine(&node.name).is_some() {
+                    diagnose_answering_node(&node.name)
+                } else {
+                    diagnosis
+                };
+                (
+                    ProblemKind::NodeLost.reason(),
+                    diagnose_lost_node(&node.name, diagnosis, &stranded_claims(&node.name, sources)),
+                )
+            })
         }
         NodeTrouble::NotReady => {
-            let machine = sources.machines.machine(&node.name);
-            machine.and_then(MachineSummary::fault_that_stops_pods).unwrap_or(("NotReady", diagnosis))
+            find_reported_cause(&node.name, machines, |fault| fault.impact == FaultImpact::Pods)
+                .unwrap_or((ProblemKind::NodeNotReady.reason(), diagnosis))
         }
         NodeTrouble::DiskPressure => {
             let diagnosis = add_refused_writes(diagnosis, &node.name, sources.machines);
-            (DISK_FULL_CHECK, blame_largest_volume(diagnosis, &node.name, sources))
+            (ProblemKind::DiskFull.reason(), blame_largest_volume(diagnosis, &node.name, sources))
         }
-        NodeTrouble::MemoryPressure => ("MemoryPressure", diagnosis),
-        NodeTrouble::PidPressure => ("PIDPressure", diagnosis),
+        NodeTrouble::MemoryPressure => (ProblemKind::MemoryPressure.reason(), diagnosis),
+        NodeTrouble::PidPressure => (ProblemKind::PidPressure.reason(), diagnosis),
     })
 }
 
 /// The fault of a full disk has the id of disk pressure and is not listed again, but only the fault says that writes fail.
 fn add_refused_writes(pressure: Diagnosis, node_name: &str, machines: &MachineCache) -> Diagnosis {
     let mut faults = machines.machine(node_name).into_iter().flat_map(|machine| &machine.report.faults);
-    let Some(fault) = faults.find(|fault| fault.name == DISK_FULL_CHECK && !fault.is_warning()) else {
+    let Some(fault) = faults.find(|fault| fault.is(ProblemKind::DiskFull) && !fault.is_warning()) else {
         return pressure;
     };
-    let explanation = format!("{} {}", pressure.explanation, diagnose_fault(fault).explanation);
-    Diagnosis::new(explanation, pressure.next_step)
+    pressure.with_fact(diagnose_fault(fault).explanation)
 }
 
 /// Attributes the pods that wait for a node to its problem. While the node is down, its claims and copies belong there too.
 fn add_dependents(
-    problems: &mut ProblemCollector<'_>,
+    problems: &mut ProblemCollector,
     cause: ProblemCause,
-    cache: &ClusterCache,
+    sources: &ProblemSources<'_>,
     node_name: &str,
     pods: &[&PodRow],
 ) {
+    let cache = sources.cache;
     problems.add_unnamed_object(cause, ObjectKey::node(node_name));
     for pod in pods {
-        add_pod_with_workload(problems, cause, cache, pod);
+        add_pod_with_workload(problems, cause, sources, pod);
     }
     if cache.is_node_down(node_name) {
         for (claim, _) in local_claims(cache, node_name) {
@@ -214,7 +275,7 @@ fn find_blocking_node<'a>(cache: &'a ClusterCache, pod: &'a PodRow) -> Option<&'
         return is_blocked.then_some(pod.node_name.as_str());
     }
     // A pod has no diagnosis until the scheduler has refused it.
-    pod.problem.as_ref().filter(|_| pod.is_active())?;
+    pod.health.failure.as_ref().filter(|_| pod.is_active())?;
     let claims = pod.claim_names.iter().filter_map(|name| cache.volume_of_claim(&pod.namespace, name));
     let volume_node = claims.map(|volume| volume.node_name.as_str()).find(|name| !name.is_empty());
     if let Some(name) = volume_node.filter(|name| cache.is_node_down(name)) {
@@ -233,7 +294,7 @@ fn find_blocking_node<'a>(cache: &'a ClusterCache, pod: &'a PodRow) -> Option<&'
     candidates.into_iter().find(is_drained_for_upgrade).map(|node| node.name.as_str())
 }
 
-fn local_claims<'a>(
+pub(super) fn local_claims<'a>(
     cache: &'a ClusterCache,
     node_name: &'a str,
 ) -> impl Iterator<Item = (&'a ClaimRow, &'a VolumeRow)> {
@@ -269,7 +330,15 @@ fn stranded_claims(node_name: &str, sources: &ProblemSources<'_>) -> Vec<Strande
 /// Names the volume that has filled a node's disk. The diagnosis stays as it is if no volume is large.
 fn blame_largest_volume(diagnosis: Diagnosis, node_name: &str, sources: &ProblemSources<'_>) -> Diagnosis {
     match find_largest_volume(node_name, sources) {
-        Some(volume) => diagnose_full_volume(&diagnosis, &volume),
+        Some(volume) => {
+            let row = sources.cache.volume_of_claim(&volume.claim.namespace, &volume.claim.name);
+            let volume_node = row.map_or("", |row| &row.node_name);
+            diagnose_full_volume(
+                diagnosis,
+                &volume,
+                find_emptiest_node(&[node_name, volume_node], volume.used_bytes, sources),
+            )
+        }
         None => diagnosis,
     }
 }
@@ -287,9 +356,29 @@ fn find_largest_volume(node_name: &str, sources: &ProblemSources<'_>) -> Option<
             StoredVolumeKind::Replaced | StoredVolumeKind::Gone => return None,
         };
         let claim = sources.cache.volumes.get("", &stored.volume)?.claim.as_ref()?;
-        let (namespace, name) = (claim.namespace.clone(), claim.name.clone());
-        Some(LargestVolume { namespace, name, is_copy, used_bytes: stored.used_bytes?, disk_bytes })
+        let claim = ObjectKey::claim(&claim.namespace, &claim.name);
+        Some(LargestVolume { claim, is_copy, used_bytes: stored.used_bytes?, disk_bytes })
     });
     let largest = volumes.max_by_key(|volume| volume.used_bytes)?;
     (largest.used_bytes >= disk_bytes / LARGE_VOLUME_DIVISOR).then_some(largest)
+}
+
+/// Returns the working node with the most free disk space, if the additional bytes would not nearly fill its disk.
+fn find_emptiest_node<'a>(
+    excluded_nodes: &[&str],
+    bytes: u64,
+    sources: &ProblemSources<'a>,
+) -> Option<&'a str> {
+    let nodes = sources.cache.nodes.rows().filter(|node| {
+        node.trouble.is_none()
+            && !node.is_cordoned
+            && !node.has_failed_self_test
+            && !excluded_nodes.contains(&node.name.as_str())
+    });
+    let spare_bytes = nodes.filter_map(|node| {
+        let amounts = sources.machines.machine(&node.name)?.report.amounts;
+        let needed_bytes = bytes.saturating_add(amounts.disk_bytes? / FULL_DISK_DIVISOR);
+        Some((amounts.available_disk_bytes?.checked_sub(needed_bytes)?, node.name.as_str()))
+    });
+    spare_bytes.max().map(|(_, name)| name)
 }

@@ -1,22 +1,23 @@
 //! Lists the faults of objects that the nodes have reported.
 
 use agent_socket::ProblemKey;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, UpdateImpact};
 
 use super::ProblemSources;
-use crate::collector::{ObjectKey, ProblemCause, ProblemCollector};
 use super::objects::diagnose_ingress;
 use crate::cluster_cache::ClusterCache;
+use crate::collector::{ProblemCause, ProblemCollector};
 use crate::diagnosis::Diagnosis;
+use crate::object_key::ObjectKey;
 
 /// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
 pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
-    fault.kind == "Service" && fault.reason != "NoAddress"
+    fault.kind == "Service" && !fault.is(ProblemKind::NoAddress)
 }
 
 /// A fault that several nodes report is listed once.
 pub(super) fn add_reported_problems(
-    problems: &mut ProblemCollector<'_>,
+    problems: &mut ProblemCollector,
     sources: &ProblemSources<'_>,
     is_selected: fn(&ObjectFault) -> bool,
 ) {
@@ -29,9 +30,11 @@ pub(super) fn add_reported_problems(
             problems.add_named_object(cause, key);
             continue;
         }
-        let id = ProblemKey { is_reported: true, ..key.problem_id(&fault.reason) };
-        let diagnosis = Diagnosis::new(&fault.explanation, &fault.next_step).with_detail(&fault.detail);
-        let cause = problems.add_problem(id, key, diagnosis);
+        let id = ProblemKey { is_reported: true, ..key.problem_key(&fault.reason) };
+        let diagnosis = Diagnosis::new(&fault.explanation, fault.remedy())
+            .with_severity(fault.severity())
+            .with_detail(&fault.detail);
+        let cause = problems.add_problem_with_key(id, key, diagnosis);
         problems.set_update_impact(cause, update_impact_of(fault));
         problems.add_reporting_node(cause, node_name);
     }
@@ -49,17 +52,17 @@ fn update_impact_of(fault: &ObjectFault) -> UpdateImpact {
 /// Whether the objects of the API show the same fault.
 fn is_diagnosed(cache: &ClusterCache, fault: &ObjectFault) -> bool {
     let ingress = cache.ingresses.get(&fault.namespace, &fault.name).filter(|_| fault.kind == "Ingress");
-    fault.reason == "InvalidBackend"
+    fault.is(ProblemKind::InvalidBackend)
         && ingress.is_some_and(|ingress| diagnose_ingress(cache, ingress).is_some())
 }
 
 /// A copy fails while the node of the volume or of the copy is down. The problem of that node is the cause.
 fn find_node_cause(
-    problems: &ProblemCollector<'_>,
+    problems: &ProblemCollector,
     cache: &ClusterCache,
     fault: &ObjectFault,
 ) -> Option<ProblemCause> {
-    if fault.kind != "PersistentVolumeClaim" || fault.reason == "InvalidCopySettings" {
+    if fault.kind != "PersistentVolumeClaim" || fault.is(ProblemKind::InvalidCopySettings) {
         return None;
     }
     let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;

@@ -1,13 +1,17 @@
+mod outcomes;
+
 use api_client::watch::ObjectEvent;
 use jiff::SignedDuration;
-use machine_monitor::{FaultImpact, MachineReport, NodeFault, ObjectFault, ResourceAmounts};
+use machine_monitor::{
+    FaultImpact, MachineReport, NodeFault, ObjectFault, ProblemKind, Remedy, RemedyAction, ResourceAmounts,
+};
 use serde_json::{Value, json};
 use volume_rules::{StoredVolume, StoredVolumeKind};
 
 use super::*;
 use crate::cluster_cache::CachedRow;
+use crate::rows::{ClaimRow, DeploymentRow, EventRow, IngressRow, NodeRow, ServiceRow, VolumeRow};
 use crate::usage::NodeUsageReport;
-use crate::rows::{DeploymentRow, IngressRow, NodeRow, ServiceRow, VolumeRow};
 
 /// Three ready nodes that vote: `a`, `b` and `c`.
 struct ClusterFixture {
@@ -53,16 +57,9 @@ fn unscheduled_pod() -> Value {
 }
 
 fn object_fault(kind: &str, name: &str, reason: &str) -> ObjectFault {
-    ObjectFault {
-        kind: kind.into(),
-        namespace: "default".into(),
-        name: name.into(),
-        reason: reason.into(),
-        explanation: "It\nfails.".into(),
-        next_step: "Repair it.".into(),
-        detail: "MARKER".into(),
-        ..ObjectFault::default()
-    }
+    let fault = json!({ "kind": kind, "namespace": "default", "name": name, "reason": reason,
+        "explanation": "It\nfails.", "nextStep": "Repair it.", "detail": "MARKER" });
+    serde_json::from_value(fault).unwrap()
 }
 
 impl ClusterFixture {
@@ -71,6 +68,10 @@ impl ClusterFixture {
         let raft = RaftStatus { leader: Some("a".into()), voters, ..RaftStatus::default() };
         let mut cluster = Self { cache: ClusterCache::default(), raft, machines: MachineCache::default() };
         cluster.cache.nodes.apply_event(ObjectEvent::InitDone);
+        cluster.cache.pods.apply_event(ObjectEvent::InitDone);
+        cluster.cache.deployments.apply_event(ObjectEvent::InitDone);
+        cluster.cache.jobs.apply_event(ObjectEvent::InitDone);
+        cluster.cache.cron_jobs.apply_event(ObjectEvent::InitDone);
         cluster.cache.volumes.apply_event(ObjectEvent::InitDone);
         cluster.cache.services.apply_event(ObjectEvent::InitDone);
         cluster.cache.endpoint_slices.apply_event(ObjectEvent::InitDone);
@@ -130,11 +131,12 @@ impl ClusterFixture {
 
     /// Also checks that no text of an object is in what users see without a sign-in.
     fn problems(&self) -> Vec<ClusterProblem> {
-        let warnings = newest_warnings(&self.cache.events);
-        let problems =
-            collect_problems(&self.cache, &self.raft, &self.machines, &warnings, &RowFilter::default());
-        for ClusterProblem { id, diagnosis, .. } in &problems {
-            let text = format!("{id} {} {}", diagnosis.explanation, diagnosis.next_step);
+        let problems = collect_problems(&self.cache, &self.raft, &self.machines, Timestamp::now());
+        for ClusterProblem { id, key, headline, diagnosis, .. } in &problems {
+            let has_command =
+                diagnosis.remedy.steps.iter().any(|step| matches!(step.action, Some(RemedyAction::Run(_))));
+            assert!(!has_command || ProblemKind::from_reason(&key.reason).unwrap().has_command(), "{id}");
+            let text = format!("{id} {headline} {} {}", diagnosis.explanation, diagnosis.next_step);
             assert!(!text.contains("MARKER"), "{text}");
         }
         problems
@@ -168,13 +170,14 @@ fn dead_node_is_one_problem_that_names_the_recovery() {
     let problem = &cluster.problems()[0];
     assert_eq!(object_names(problem), ["b", "app", "data", "web", "site"]);
     assert!(problem.affects("Pod", "default", "app-old") && problem.affects("Ingress", "default", "site"));
+    assert_eq!(problem.headline, "b no longer reports its state, so default/app is down");
     assert!(!problem.affects("Service", "default", "site"));
 
-    cluster.assert_first_says("the node of the copy has not answered");
+    cluster.assert_first_says("whose node has not answered");
     cluster.report_stored_volume("c", StoredVolumeKind::IncompleteCopy);
     cluster.assert_first_says("There is no copy of default/data");
     cluster.report_stored_volume("c", StoredVolumeKind::Copy { epoch: 0, age_seconds: 30 });
-    cluster.assert_first_says("`kube-config volume recover default/data` (the copy is 30s old)");
+    cluster.assert_first_says("which is 30s old: `kube-config volume recover default/data`");
 
     let deleted_node = serde_json::from_value(json!({ "metadata": { "name": "b" } })).unwrap();
     cluster.cache.nodes.apply_event(ObjectEvent::Delete(deleted_node));
@@ -242,13 +245,21 @@ fn full_card_names_the_volume_that_has_filled_it() {
         available_disk_bytes: Some(0),
         ..ResourceAmounts::default()
     };
-    let faults = vec![NodeFault::new("disk-full", FaultImpact::Writes, "the disk is full", "delete files")];
+    let faults =
+        vec![NodeFault::new(ProblemKind::DiskFull, FaultImpact::Writes, "the disk is full", Remedy::new())];
     cluster.machines.set_report("b", Some(MachineReport { amounts, faults, ..MachineReport::default() }));
     cluster.report_stored_volume("b", StoredVolumeKind::Directory { epoch: None });
     assert_eq!(cluster.ids(), ["Node/b/disk-full"]);
     cluster.assert_first_says("evicts pods. The disk is full.");
     cluster.assert_first_says("The volume of the claim default/data uses 900 MiB");
-    cluster.assert_first_says("`kube-config volume move default/data NODE`");
+    assert!(
+        !cluster.problems()[0].diagnosis.next_step.contains("volume move"),
+        "no node is known to have room"
+    );
+    let amounts =
+        ResourceAmounts { disk_bytes: Some(8 << 30), available_disk_bytes: Some(4 << 30), ..amounts };
+    cluster.machines.set_report("c", Some(MachineReport { amounts, ..MachineReport::default() }));
+    cluster.assert_first_says("`kube-config volume move default/data c`");
 }
 
 #[test]
@@ -271,13 +282,6 @@ fn failing_pods_of_a_workload_are_one_problem_with_a_stable_id() {
 }
 
 #[test]
-fn jobs_of_a_cron_job_have_the_same_id() {
-    let id = |name| ObjectKey::new("Job", "default", name).problem_id("PodsFail");
-    assert_eq!(id("backup-29384756"), id("backup-29384757"));
-    assert_ne!(id("backup-1"), id("backup-2"));
-}
-
-#[test]
 fn evicted_pod_is_no_problem_once_it_is_replaced() {
     let mut cluster = ClusterFixture::new();
     cluster.put::<PodRow>("app-old", pod(Some("b"), json!({ "phase": "Failed", "reason": "Evicted" })));
@@ -291,6 +295,7 @@ fn evicted_pod_is_no_problem_once_it_is_replaced() {
 fn pod_joins_the_problem_of_its_claim() {
     let mut cluster = ClusterFixture::new();
     cluster.put::<PodRow>("app-new", unscheduled_pod());
+    cluster.put::<ClaimRow>("data", json!({}));
     let claim = json!({ "kind": "PersistentVolumeClaim", "name": "data" });
     let event = json!({ "reason": "ProvisioningFailed", "message": "MARKER", "involvedObject": claim });
     cluster.put::<EventRow>("event", event);
@@ -305,7 +310,6 @@ fn pods_that_start_are_explained_by_current_events() {
         ("Pending", creating.clone(), "FailedMount", 0, true),
         ("Pending", creating.clone(), "FailedMount", 10, false),
         ("Pending", creating, "Unhealthy", 0, false),
-        ("Running", json!({ "running": {} }), "Unhealthy", 0, true),
         ("Running", json!({ "running": {} }), "FailedMount", 0, false),
     ] {
         let mut cluster = ClusterFixture::new();
@@ -321,11 +325,17 @@ fn pods_that_start_are_explained_by_current_events() {
 fn fault_of_an_agent_explains_why_its_node_is_not_ready() {
     let mut cluster = ClusterFixture::new();
     cluster.put_node("b", node("False", 1));
-    let faults = vec![NodeFault::new("network", FaultImpact::Pods, "the bridge is missing", "restart")];
+    let faults = vec![NodeFault::new(
+        ProblemKind::PodNetwork,
+        FaultImpact::Pods,
+        "the bridge is missing",
+        Remedy::new().inspect_agent_log(),
+    )];
     cluster.machines.set_report("b", Some(MachineReport { faults, ..MachineReport::default() }));
-    assert_eq!(cluster.ids(), ["Node/b/network"]);
+    assert_eq!(cluster.ids(), ["Node/b/pod-network"]);
     let problem = &cluster.problems()[0];
-    assert_eq!(problem.diagnosis, Diagnosis::new("The bridge is missing.", "Restart."));
+    assert_eq!(problem.headline, "b: The bridge is missing");
+    cluster.assert_first_says("`journalctl -u bramble` on b");
     assert_eq!(problem.objects[0].page, "/nodes/b");
 }
 

@@ -141,6 +141,10 @@ async fn node_lists_workloads_and_claims_without_templates_and_annotations() {
             send_as_node(&server, Method::GET, &format!("{path}{suffix}")).await.expect_code(403);
         }
     }
+    let path = "/apis/batch/v1/namespaces/default/cronjobs";
+    let spec = json!({"schedule": "@yearly", "jobTemplate": {"spec": job_spec}});
+    server.create_object(path, json!({"metadata": metadata_with_password("db"), "spec": spec})).await;
+    assert_no_format_has_password(&server, path, "@yearly").await;
     send_as_node(&server, Method::GET, "/apis/apps/v1/replicasets").await.expect_code(403);
 }
 

@@ -14,3 +14,6 @@ pub mod static_charts;
 pub mod storage;
 pub mod traefik_middlewares;
 pub(crate) mod webhook_client_config;
+
+/// The reason of the event that outlasts a failed Job with a TTL, so that the list of problems can still name the Job.
+pub const FAILED_JOB_EXPIRED_REASON: &str = "FailedJobExpired";

@@ -15,10 +15,12 @@ pub(crate) mod tracked_pod;
 
 use std::time::Duration;
 
+use api_client::ApiEvent;
 use k8s_openapi::api::{
     batch::v1::{Job, JobSpec, JobStatus},
     core::v1::Pod,
 };
+use resources::rules::FAILED_JOB_EXPIRED_REASON;
 use serde_json::json;
 
 use crate::cache::kind::TypedKind;
@@ -274,11 +276,19 @@ fn clean_up_finished_job(job: &Job, spec: &JobSpec, cx: &ReconcileContext<'_>) -
             target: TargetObject::from_object(job),
             grace_seconds: None,
             propagation: DeletionPropagation::Foreground,
-            success_event: None,
+            success_event: expired_failure_event(job),
             failure_event: None,
         }),
     }
     outcome
+}
+
+/// A job with a controller needs no event, because the status of its controller shows the failure.
+fn expired_failure_event(job: &Job) -> Option<ApiEvent> {
+    (has_job_succeeded(job) == Some(false) && pod::controller_of(&job.metadata).is_none()).then(|| {
+        let message = "Deleted the failed job after ttlSecondsAfterFinished".to_owned();
+        ApiEvent::warning(COMPONENT, job, FAILED_JOB_EXPIRED_REASON, message)
+    })
 }
 
 /// Removes the finalizer from a pod if its job no longer exists.

@@ -20,7 +20,6 @@ fn pod_with_container(phase: &str, state: Value, last_state: Value) -> Pod {
 fn assert_explained(pod: &Pod, expected: &str) {
     let diagnosis = diagnose_pod(pod).unwrap_or_else(|| panic!("no diagnosis, expected {expected}"));
     assert!(diagnosis.explanation.contains(expected), "expected {expected}: {diagnosis:?}");
-    assert!(!diagnosis.next_step.is_empty());
 }
 
 #[test]
@@ -47,7 +46,7 @@ fn messages_of_the_scheduler_are_explained() {
         ("0/3 nodes are available: 3 Insufficient memory.", "free memory"),
         ("0/3 nodes are available: 1 node(s) had untolerated taint {k: v}, 2 Insufficient cpu.", "free CPU"),
         ("0/1 nodes are available: 1 Insufficient hugepages-2Mi.", "a resource"),
-        ("0/3 nodes are available: 3 Too many pods.", "a resource"),
+        ("0/3 nodes are available: 3 Too many pods.", "maximum number"),
         ("0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.", "has no volume"),
         (
             "0/1 nodes are available: 1 node(s) didn't find available persistent volumes to bind.",
@@ -56,7 +55,7 @@ fn messages_of_the_scheduler_are_explained() {
         ("0/1 nodes are available: persistentvolumeclaim \"data\" not found.", "does not exist"),
         (
             "0/2 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity.",
-            "volume is on a node",
+            "lacks a local volume",
         ),
         ("0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.", "labels"),
         ("0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules.", "neighbours"),
@@ -64,9 +63,12 @@ fn messages_of_the_scheduler_are_explained() {
             "0/2 nodes are available: 2 node(s) didn't have free ports for the requested pod ports.",
             "host port",
         ),
-        ("0/1 nodes are available: 1 node(s) were unschedulable.", "accept no new pods"),
-        ("0/1 nodes are available: 1 node(s) had untolerated taint {a: b}.", "taints"),
-        ("no nodes available to schedule pods", "No node is ready"),
+        ("0/1 nodes are available: 1 node(s) were unschedulable.", "accepts no new pods"),
+        ("0/1 nodes are available: 1 node(s) had untolerated taint {a: b}.", "has a taint"),
+        (
+            "1 node(s) had untolerated taint {a: b}, 2 node(s) didn't match Pod's node affinity/selector.",
+            "not tolerate, or lacks the labels",
+        ),
         ("something new", "No node can run the pod"),
     ] {
         let condition = json!({ "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message });
@@ -94,6 +96,7 @@ fn failed_image_pulls_are_explained() {
         ("write layer: No space left on device (os error 28)", "disk is full"),
         ("error sending request: invalid peer certificate: UnknownIssuer", "certificate"),
         ("no image for linux/arm64/v8; it has linux/amd64", "for the CPU of this node"),
+        ("connect to 192.0.2.1:40404: Connection refused", "cannot reach"),
         ("something new", "cannot be downloaded"),
     ] {
         let message = format!("Failed to pull image {image:?}: {image}: {cause}");
@@ -109,8 +112,7 @@ fn containers_that_cannot_start_are_explained() {
     for (reason, expected) in [
         ("InvalidImageName", "name of the image"),
         ("ErrImageNeverPull", "not on the node"),
-        ("CreateContainerConfigError", "a ConfigMap, a Secret"),
-        ("CreateContainerError", "cannot start the container"),
+        ("CreateContainerConfigError", "The ConfigMap a does not exist"),
     ] {
         let waiting = json!({ "waiting": { "reason": reason, "message": "configmap \"a\" not found" } });
         let pod = pod_with_container("Pending", waiting, json!({}));
@@ -124,11 +126,11 @@ fn crashes_are_explained_by_the_last_exit() {
     for (end, expected) in [
         (json!({ "exitCode": 137, "reason": "OOMKilled" }), "than its limit of 64Mi"),
         (json!({ "exitCode": 1, "reason": "Error" }), "exit code 1"),
-        (json!({ "exitCode": 0, "reason": "Completed" }), "ends without an error"),
-        (json!({ "exitCode": 127, "reason": "Error" }), "cannot be started"),
+        (json!({ "exitCode": 0, "reason": "Completed" }), "exit code 0"),
+        (json!({ "exitCode": 127, "reason": "Error" }), "exit code 127"),
         (json!({ "exitCode": 128, "reason": "StartError" }), "cannot be started"),
-        (json!({ "exitCode": 137, "reason": "Error" }), "was killed"),
-        (json!({ "exitCode": 139, "reason": "Error" }), "crashed"),
+        (json!({ "exitCode": 137, "reason": "Error" }), "exit code 137"),
+        (json!({ "exitCode": 139, "reason": "Error" }), "exit code 139"),
     ] {
         let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
         assert_explained(&pod_with_container("Running", waiting, json!({ "terminated": end })), expected);
@@ -142,10 +144,10 @@ fn crashes_are_explained_by_the_last_exit() {
 #[test]
 fn failed_pods_are_explained() {
     for (reason, expected) in [
-        ("Evicted", "ran out of memory"),
+        ("Evicted", "The node evicted the pod."),
         ("DeadlineExceeded", "longer than it may"),
         ("OutOfmemory", "no room"),
-        ("NodeAffinity", "The node stopped the pod"),
+        ("Terminated", "The node stopped the pod"),
         ("Other", "has failed"),
     ] {
         let pod = parse_pod(json!({ "phase": "Failed", "reason": reason, "message": "m" }), Some("pi"));
@@ -161,9 +163,7 @@ fn failed_pods_are_explained() {
 
 #[test]
 fn only_messages_of_the_agent_are_shown() {
-    for (reason, expected) in
-        [("Error", ""), ("OOMKilled", ""), ("StartError", "m"), ("ContainerStatusUnknown", "m")]
-    {
+    for (reason, expected) in [("Error", ""), ("OOMKilled", ""), ("StartError", "m")] {
         let end = json!({ "terminated": { "exitCode": 128, "reason": reason, "message": "m" } });
         let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
         for pod in [
@@ -176,9 +176,15 @@ fn only_messages_of_the_agent_are_shown() {
 }
 
 #[test]
-fn only_warnings_about_the_start_or_a_probe_are_explained() {
-    for reason in ["FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox", "Unhealthy"] {
-        assert!(diagnose_event(reason, "m").is_some(), "{reason}");
+fn configuration_error_gets_only_the_cause_that_its_message_proves() {
+    for (message, expected) in [
+        ("container has runAsNonRoot and image will run as root", "has runAsNonRoot"),
+        ("couldn't find key k in Secret /db", "The Secret db lacks a key"),
+        ("secret \"db\": the API does not answer", "cannot create the container c."),
+        ("secret \"Any Text\" not found", "cannot create the container c."),
+        ("no command specified", "cannot create the container c."),
+    ] {
+        let waiting = json!({ "waiting": { "reason": "CreateContainerConfigError", "message": message } });
+        assert_explained(&pod_with_container("Pending", waiting, json!({})), expected);
     }
-    assert_eq!(diagnose_event("BackOff", "m"), None);
 }

@@ -29,6 +29,7 @@ const IDENTITY_FIELDS: &[&str] = &[
 /// For network policies and status pages.
 const POD_FIELDS: &[&str] = &[
     "/metadata/labels",
+    "/metadata/finalizers",
     "/metadata/ownerReferences",
     "/spec/nodeName",
     "/spec/nodeSelector",
@@ -57,8 +58,18 @@ const POD_FIELDS: &[&str] = &[
 ];
 
 /// For status pages.
-const WORKLOAD_FIELDS: &[&str] =
-    &["/spec/replicas", "/spec/completions", "/spec/suspend", "/spec/template/metadata/labels", "/status"];
+const WORKLOAD_FIELDS: &[&str] = &[
+    "/metadata/ownerReferences",
+    "/spec/paused",
+    "/spec/replicas",
+    "/spec/completions",
+    "/spec/suspend",
+    "/spec/template/metadata/labels",
+    "/status",
+];
+
+/// For status pages.
+const CRON_JOB_FIELDS: &[&str] = &["/spec/schedule", "/spec/timeZone", "/spec/suspend", "/status"];
 
 /// For status pages.
 const CLAIM_FIELDS: &[&str] =
@@ -123,6 +134,7 @@ impl NodeProjection {
             ("apps", "deployments" | "statefulsets" | "daemonsets") | ("batch", "jobs") => {
                 (WORKLOAD_FIELDS, None)
             }
+            ("batch", "cronjobs") => (CRON_JOB_FIELDS, None),
             _ => return Ok(None),
         };
         // This has to be the selection of the verb: a name in the path replaces the field selector.

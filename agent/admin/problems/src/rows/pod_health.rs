@@ -1,0 +1,113 @@
+//! What the rules need to know about a pod: its errors, and since when it does not work.
+
+use api_client::pod::pod_condition;
+use jiff::SignedDuration;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+
+use crate::diagnosis::pod::{
+    PodFailure, container_statuses, diagnose_exit, diagnose_pod, is_ended_by_reboot,
+};
+use crate::text::{ObjectTime, sanitize_name};
+
+/// A program that ends without an error after this time was probably restarted by its user.
+const MIN_INTENDED_RUN_TIME: SignedDuration = SignedDuration::from_hours(1);
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PodHealth {
+    /// The error in the pod's status.
+    pub failure: Option<Box<PodFailure>>,
+    /// When the pod was created, or last became ready or unready.
+    pub(crate) transition_time: ObjectTime,
+    /// The end of the grace period of a deleted pod.
+    pub(crate) deletion_time: ObjectTime,
+    pub(crate) has_finalizers: bool,
+    pub(crate) unready_container: Option<Box<UnreadyContainer>>,
+    pub(crate) last_crash: Option<Box<RepeatedCrash>>,
+}
+
+/// The first container that runs, and is not ready.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct UnreadyContainer {
+    pub(crate) name: String,
+    pub(crate) is_init: bool,
+    pub(crate) awaits_startup_probe: bool,
+    pub(crate) start_time: ObjectTime,
+}
+
+/// The newest end of a container that has ended at least twice.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RepeatedCrash {
+    pub(crate) container: String,
+    /// Includes the ends that reboots have caused.
+    pub(crate) end_count: i32,
+    pub(crate) start_time: ObjectTime,
+    pub(crate) end_time: ObjectTime,
+    pub(crate) run_time: SignedDuration,
+    pub(crate) is_out_of_memory: bool,
+    pub(crate) failure: PodFailure,
+}
+
+impl PodHealth {
+    pub(super) fn new(pod: &Pod) -> Self {
+        let ready_time = pod_condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
+        let containers = || pod.status.iter().flat_map(container_statuses);
+        let crashes = containers().filter_map(|container| RepeatedCrash::new(pod, container));
+        Self {
+            failure: diagnose_pod(pod).map(Box::new),
+            transition_time: ready_time.or(pod.metadata.creation_timestamp.as_ref()).into(),
+            deletion_time: pod.metadata.deletion_timestamp.as_ref().into(),
+            has_finalizers: pod.metadata.finalizers.as_ref().is_some_and(|names| !names.is_empty()),
+            unready_container: containers()
+                .find_map(|container| UnreadyContainer::new(pod, container))
+                .map(Box::new),
+            last_crash: crashes.max_by_key(|crash| crash.end_time).map(Box::new),
+        }
+    }
+}
+
+impl UnreadyContainer {
+    fn new(pod: &Pod, container: &ContainerStatus) -> Option<Self> {
+        let running = container.state.as_ref()?.running.as_ref().filter(|_| !container.ready)?;
+        let is_init = is_init_container(pod, container);
+        Some(Self {
+            name: sanitize_name(&container.name),
+            is_init,
+            awaits_startup_probe: !is_init && container.started == Some(false),
+            start_time: running.started_at.as_ref().into(),
+        })
+    }
+}
+
+impl RepeatedCrash {
+    fn new(pod: &Pod, container: &ContainerStatus) -> Option<Self> {
+        let state = container.state.as_ref()?;
+        let end = state.terminated.as_ref().or_else(|| container.last_state.as_ref()?.terminated.as_ref())?;
+        let end_count = container.restart_count.saturating_add(i32::from(state.running.is_none()));
+        let end_time = end.finished_at.as_ref()?.0;
+        // A program that could not be started has no start time, or the year 1970.
+        let start_time = end
+            .started_at
+            .as_ref()
+            .map(|time| time.0)
+            .filter(|time| time.as_second() > 0)
+            .unwrap_or(end_time);
+        let run_time = end_time.duration_since(start_time);
+        let is_intended =
+            end.exit_code == 0 && (is_init_container(pod, container) || run_time >= MIN_INTENDED_RUN_TIME);
+        (end_count >= 2 && !is_intended && !is_ended_by_reboot(end)).then(|| Self {
+            container: sanitize_name(&container.name),
+            end_count,
+            start_time: ObjectTime(Some(start_time)),
+            end_time: ObjectTime(Some(end_time)),
+            run_time,
+            is_out_of_memory: end.reason.as_deref() == Some("OOMKilled"),
+            failure: diagnose_exit(pod, container, end),
+        })
+    }
+}
+
+/// False for a sidecar, which keeps running.
+fn is_init_container(pod: &Pod, container: &ContainerStatus) -> bool {
+    let mut inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+    inits.any(|init| init.name == container.name && init.restart_policy.as_deref() != Some("Always"))
+}

@@ -1,0 +1,57 @@
+//! Tells whether an object works again. A problem also leaves the list while a new pod starts, which proves nothing.
+
+use jiff::Timestamp;
+
+use super::jobs::has_cron_job_succeeded;
+use super::pods::find_recent_crash;
+use crate::cluster_cache::{ClusterCache, RowCache};
+use crate::object_key::ObjectKey;
+use crate::rows::{JobState, PodRow, ReplicatedWorkload, RolloutState, TableRow};
+
+/// Whether the objects of the API show that an object works, or that its owner has stopped or deleted it. It is true for
+/// kinds that only the nodes can judge.
+pub fn is_proven_working(object: &ObjectKey, cache: &ClusterCache, now: Timestamp) -> bool {
+    let is_stable = |pod: &PodRow| {
+        pod.is_ready && !cache.is_pod_down(pod) && find_recent_crash(pod, cache, now).is_none()
+    };
+    let are_pods_stable = || {
+        let pods = cache
+            .pods
+            .rows()
+            .filter(|pod| pod.namespace == object.namespace && pod.is_active() && !pod.is_terminating());
+        pods.filter(|pod| cache.workload_of(pod) == *object).all(is_stable)
+    };
+    let is_complete = |row: &ReplicatedWorkload| {
+        !row.lacks_replicas() && row.rollout != RolloutState::Stalled && are_pods_stable()
+    };
+    match object.kind.as_str() {
+        "Node" => is_deleted_or(&cache.nodes, object, |node| node.ready && !node.has_failed_self_test),
+        "Pod" => is_deleted_or(&cache.pods, object, |pod| pod.phase == "Succeeded" || is_stable(pod)),
+        "Deployment" => is_deleted_or(&cache.deployments, object, |row| is_complete(&row.0)),
+        "StatefulSet" => is_deleted_or(&cache.stateful_sets, object, |row| is_complete(&row.0)),
+        "DaemonSet" => is_deleted_or(&cache.daemon_sets, object, |row| is_complete(&row.0)),
+        "Job" => is_deleted_or(&cache.jobs, object, |job| {
+            matches!(job.progress.state, JobState::Complete | JobState::Suspended)
+        }),
+        "CronJob" => is_deleted_or(&cache.cron_jobs, object, |row| {
+            row.is_suspended || has_cron_job_succeeded(row, cache)
+        }),
+        "PersistentVolumeClaim" => is_deleted_or(&cache.claims, object, |claim| {
+            claim.phase == "Bound" || cache.pods_waiting_for_claim(claim).next().is_none()
+        }),
+        "Service" => is_deleted_or(&cache.services, object, |service| {
+            service.selector.is_none()
+                || cache.has_ready_endpoints(service)
+                || cache.workloads_of_service(service).any(|row| row.desired_replicas == 0)
+        }),
+        _ => are_pods_stable(),
+    }
+}
+
+fn is_deleted_or<R: TableRow>(
+    rows: &RowCache<R>,
+    object: &ObjectKey,
+    works: impl FnOnce(&R) -> bool,
+) -> bool {
+    rows.is_synced() && rows.get(&object.namespace, &object.name).is_none_or(works)
+}
