@@ -26,7 +26,7 @@ fn kubelet_that_cannot_start_shows_in_all_reports() {
         assert!(report.contains(FAULT), "{command}: {report}");
     }
     // The node starts to collect the content of the page when it gets its first viewer.
-    let read_page = "curl -sS http://127.0.0.1:8080/ | grep -A 20 'Needs attention'";
+    let read_page = "curl -sS http://127.0.0.1:8080/ | sed -n '/Needs attention/,/<.section>/p'";
     cluster.wait_for_command(1, read_page, "shows the fault", |output| output.stdout.contains(FAULT));
     cluster.expect_failure(1, "kube-config healthy");
     cluster.expect_failure(1, "kubectl get --raw /readyz");

@@ -131,8 +131,8 @@ fn status_page_explains_problems_and_shows_machines() {
     for (pod, explanation, next_step) in [
         ("unknown", "The image or its tag does not exist.", "Correct <code>image:</code>"),
         ("greedy", "as much free memory as the pod requests", "Lower <code>resources.requests.memory</code>"),
-        ("unbound", "PersistentVolumeClaim has no volume.", "<code>kubectl describe pvc</code> shows why."),
-        ("crashing", "The program ended with exit code 3.", "The log of the container shows why."),
+        ("unbound", "PersistentVolumeClaim has no volume.", "kubectl -n problems describe "),
+        ("crashing", "The program ended with exit code 3.", "kubectl -n problems logs crashing"),
     ] {
         let html = wait_for_page(&cluster, 2, &format!("{READ_PAGE}/pods/problems/{pod}"), &[explanation]);
         assert!(html.contains(next_step), "{html}");

@@ -16,7 +16,7 @@ const REPORTS: [&str; 3] = [
     "kube-config healthy 2>&1 || true",
 ];
 /// The status page collects the faults every ten seconds, so it lags behind the agent.
-const PAGE_REPORT: &str = "curl -sS http://127.0.0.1:8080/ | grep -A 40 'Needs attention'";
+const PAGE_REPORT: &str = "curl -sS http://127.0.0.1:8080/ | sed -n '/Needs attention/,/<.section>/p'";
 
 /// A fault of the agent that stops the writes.
 struct WriteFault {

@@ -30,6 +30,20 @@ function updateAges() {
   }
 }
 
+function showLocalTimes() {
+  const format = {month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', hourCycle: 'h23'};
+  for (const time of document.querySelectorAll('[data-time]')) time.textContent = new Date(time.dataset.time).toLocaleString('en', format);
+}
+
+// Browsers offer `navigator.clipboard` only over HTTPS.
+function copyCommand({target}) {
+  if (!target.matches('.command button')) return;
+  getSelection().selectAllChildren(target.previousElementSibling);
+  if (!document.execCommand('copy')) return;
+  target.textContent = 'Copied';
+  setTimeout(() => target.textContent = 'Copy', 2000);
+}
+
 function showConnectionState(state, text) {
   if (live.className !== state) {
     live.className = state;
@@ -50,6 +64,7 @@ function replaceSection(id, html) {
     if (details.dataset.key === focusedKey) details.querySelector('summary').focus({preventScroll: true});
   }
   updateAges();
+  showLocalTimes();
   const problemCount = document.getElementById('problem-count')?.textContent;
   document.title = (problemCount ? `(${problemCount}) ` : '') + document.title.replace(/^\(\d+\) /, '');
 }
@@ -88,6 +103,9 @@ function openEventStream() {
   }
 }
 
+document.body.classList.add('scripted');
+addEventListener('click', copyCommand);
+showLocalTimes();
 setInterval(updateAges, 1000);
 // The first events contain all sections again, which would delay the first paint.
 addEventListener('load', openEventStream);

@@ -7,6 +7,8 @@
 //!                                                 └─ 500 ms ──▶ rendered sections ──▶ /events, all viewers
 //! ```
 //!
+//! The crate `problems` has the rows, and the rules that find problems in them.
+//!
 //! The crate is an ordinary Kubernetes client with the permissions of its node. `ClusterCache` lists the kinds that it
 //! reads. It watches them only while a user views the pages and for 75 s after, so that idle nodes have no load.
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
@@ -32,7 +34,7 @@ mod status;
 mod web;
 
 pub use data::machines::MachineReportSource;
-pub use data::problem_finder::ProblemFinder;
+pub use data::problem_finder::{ClusterObservation, ProblemFinder};
 pub use data::usage::UsageSource;
 pub use problems::usage::{MountedClaimUsage, NodeUsageReport};
 

@@ -1,5 +1,6 @@
 //! The metrics of the agent's process, the cluster and Raft.
 
+use machine_monitor::ProblemSeverity;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 
 use crate::status::DashboardStatus;
@@ -28,6 +29,7 @@ pub(crate) fn cluster_metrics(view: &DashboardStatus, usage: ProcessUsage, versi
     let mut text = MetricsText::default();
     append_process_metrics(&mut text, usage, version);
     append_object_metrics(&mut text, view);
+    append_problem_metrics(&mut text, view);
     append_raft_metrics(&mut text, view);
     text
 }
@@ -66,7 +68,7 @@ fn append_object_metrics(text: &mut MetricsText, view: &DashboardStatus) {
         ("bramble_services", "Services.", view.services.total),
         (
             "bramble_problems",
-            "Problems that need attention. Only the leader counts the faults of other nodes.",
+            "All listed problems. Only the leader counts the faults of other nodes.",
             view.problems.total,
         ),
         (
@@ -77,6 +79,24 @@ fn append_object_metrics(text: &mut MetricsText, view: &DashboardStatus) {
     ] {
         text.append_value(MetricDescriptor::gauge(name, help), value as f64);
     }
+}
+
+fn append_problem_metrics(text: &mut MetricsText, view: &DashboardStatus) {
+    let severities = [
+        ("down", ProblemSeverity::Down),
+        ("atRisk", ProblemSeverity::AtRisk),
+        ("advice", ProblemSeverity::Advice),
+    ];
+    let samples = severities.into_iter().flat_map(|(label, severity)| {
+        [("false", false), ("true", true)].map(|(muted, is_muted)| {
+            let labels = format_labels(&[("severity", label), ("muted", muted)]);
+            (labels, view.problem_counts.get(severity, is_muted) as f64)
+        })
+    });
+    text.append_metric(
+        MetricDescriptor::gauge("bramble_problems_by_severity", "Listed problems by severity."),
+        samples,
+    );
 }
 
 fn append_raft_metrics(text: &mut MetricsText, view: &DashboardStatus) {
@@ -112,6 +132,7 @@ mod tests {
     use crate::filter::RowFilter;
     use api_client::watch::ObjectEvent;
     use compatibility::metrics_docs;
+    use problem_ledger::LedgerReport;
     use problems::cluster_cache::ClusterCache;
     use problems::machines::MachineCache;
     use serde_json::json;
@@ -125,7 +146,13 @@ mod tests {
         }
         let raft =
             RaftStatus { leader: Some("a".into()), this_node: "a".into(), term: 7, ..RaftStatus::default() };
-        let view = DashboardStatus::new(&cache, &raft, &MachineCache::default(), &RowFilter::default());
+        let view = DashboardStatus::new(
+            &cache,
+            &raft,
+            &MachineCache::default(),
+            &LedgerReport::default(),
+            &RowFilter::default(),
+        );
         let usage = ProcessUsage { resident_bytes: Some(4096), cpu_seconds: Some(1.5) };
         let text = cluster_metrics(&view, usage, "v1\"x").into_string();
         for line in [
@@ -148,6 +175,7 @@ mod tests {
             &ClusterCache::default(),
             &raft,
             &MachineCache::default(),
+            &LedgerReport::default(),
             &RowFilter::default(),
         );
         let text = cluster_metrics(&view, ProcessUsage::read(), "v1").into_string();

@@ -3,8 +3,10 @@
 mod claims;
 mod deleted_volumes;
 mod devices;
+mod history;
 mod node_cards;
 pub(crate) mod private_text;
+mod problem_rows;
 mod site_state;
 mod sites;
 mod workloads;
@@ -14,20 +16,24 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::raft_status::RaftStatus;
+use problem_ledger::LedgerReport;
 use problems::cluster_cache::{ApiOutage, ClusterCache, RowCache};
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
+use problems::{EventIndex, MAX_PROBLEMS, collect_problems, explain_pod};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
+use crate::data::problem_finder::build_problem_list;
 use crate::filter::RowFilter;
 use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
 use deleted_volumes::{DeletedVolumeRow, collect_deleted_volumes};
 use devices::{DeviceSummary, collect_devices};
+use history::HistoryRow;
 use private_text::TextRedactor;
+use problem_rows::{FailingObjects, ProblemCounts, ProblemGroup, ProblemRow, collect_problem_rows};
 pub(crate) use sites::has_site_with_host;
 use sites::{SiteLink, collect_sites};
 pub(crate) use workloads::UNFOLDED_WORKLOADS;
@@ -43,13 +49,17 @@ const MAX_UNFOLDED_FILTERED_ROWS: usize = 20;
 /// Of these lists, the first entries are always visible, and the others are folded.
 pub(crate) const UNFOLDED_SITES: usize = 12;
 pub(crate) const UNFOLDED_PROBLEMS: usize = 5;
+pub(crate) const UNFOLDED_HISTORY: usize = 5;
 
 /// The content of the status page and of `/api/status`. It has only the messages that `RowFilter::text_access` allows.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DashboardStatus {
     pub(crate) headline: ClusterSummary,
     pub(crate) sites: LimitedRows<SiteLink>,
-    pub(crate) problems: LimitedRows<ClusterProblem>,
+    pub(crate) problems: LimitedRows<ProblemRow>,
+    #[serde(skip)]
+    pub(crate) problem_counts: ProblemCounts,
+    pub(crate) history: LimitedRows<HistoryRow>,
     pub(crate) machines: Vec<MachineSummary>,
     pub(crate) nodes: LimitedRows<NodeRow>,
     pub(crate) workloads: LimitedRows<WorkloadSummary>,
@@ -170,6 +180,7 @@ impl DashboardStatus {
         cache: &ClusterCache,
         raft: &RaftStatus,
         machines: &MachineCache,
+        ledger: &LedgerReport,
         filter: &RowFilter,
     ) -> Self {
         let mut active_pods_per_node = BTreeMap::<&str, usize>::new();
@@ -189,18 +200,23 @@ impl DashboardStatus {
             node.requested_memory_bytes =
                 requested_memory.get(node.name.as_str()).copied().unwrap_or_default();
         }
-        let warnings = newest_warnings(&cache.events);
+        let events = EventIndex::new(cache);
         let all_pods: Vec<Cow<'_, PodRow>> =
             cache.pods.rows().map(|pod| cache.correct_pod_status(pod)).collect();
         let all_pods: Vec<&PodRow> = all_pods.iter().map(|pod| &**pod).collect();
         let mut pods =
             LimitedRows::cloned(all_pods.iter().copied().filter(|pod| filter.matches_pod(pod)), MAX_ROWS);
         for pod in &mut pods.rows {
-            pod.problem = explain_pod(pod, &warnings);
+            pod.problem = explain_pod(pod, cache, &events);
             pod.usage = machines.pod_usage(pod);
         }
-        let mut problems = collect_problems(cache, raft, machines, jiff::Timestamp::now());
-        problems.retain(|problem| filter.matches_problem(problem, cache));
+        let observed = collect_problems(cache, raft, machines, jiff::Timestamp::now());
+        let list = build_problem_list(&observed, cache, raft, machines, ledger);
+        let mut problems = collect_problem_rows(observed, &list.problems);
+        let failing = FailingObjects::new(&problems);
+        let sites = collect_sites(cache, machines, &failing, filter);
+        let workloads = collect_workloads(cache, machines, &failing, &all_pods, &pods.rows, filter);
+        problems.retain(|row| filter.matches_problem(&row.problem, cache));
         let raft = sanitize_raft_status(raft);
         let mut redactor = TextRedactor::new(&filter.text_access);
         let mut status = Self {
@@ -210,24 +226,26 @@ impl DashboardStatus {
                 pods_running: all_pods.iter().filter(|pod| pod.is_running()).count(),
                 pods: active_pods_per_node.values().sum(),
                 leader: raft.leader.clone(),
-                copies: CopiedData::new(cache, machines),
+                copies: CopiedData::new(cache, machines, list.restore_proved_at),
                 disk_error: raft.disk_error.clone(),
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
-            sites: LimitedRows::truncated(collect_sites(cache, machines, filter), MAX_SITES),
+            sites: LimitedRows::truncated(sites, MAX_SITES),
+            problem_counts: ProblemCounts::new(&problems),
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
+            history: LimitedRows::truncated(list.history.iter().map(HistoryRow::new).collect(), MAX_ROWS),
             machines: machines.machines().cloned().collect(),
             nodes,
-            workloads: LimitedRows::truncated(
-                collect_workloads(cache, machines, &all_pods, &pods.rows, filter),
-                MAX_ROWS,
-            ),
+            workloads: LimitedRows::truncated(workloads, MAX_ROWS),
             pods,
             claims: LimitedRows::truncated(collect_claims(cache, machines, filter), MAX_ROWS),
             deleted_volumes: LimitedRows::truncated(collect_deleted_volumes(machines, filter), MAX_ROWS),
             devices: LimitedRows::truncated(collect_devices(cache, filter), MAX_ROWS),
-            services: LimitedRows::cloned(cache.services.rows().filter(|row| filter.matches_service(row)), MAX_ROWS),
+            services: LimitedRows::cloned(
+                cache.services.rows().filter(|row| filter.matches_service(row)),
+                MAX_ROWS,
+            ),
             raft,
             events: select_events(&cache.events, filter, &mut redactor),
             phases,
@@ -239,6 +257,21 @@ impl DashboardStatus {
         redactor.redact_status(&mut status, machines);
         status.missing_permissions = redactor.missing_permissions;
         status
+    }
+
+    fn problems_in(&self, group: ProblemGroup) -> Vec<&ProblemRow> {
+        self.problems.rows.iter().filter(|row| row.group() == group).collect()
+    }
+
+    pub(crate) fn urgent_problems(&self) -> Vec<&ProblemRow> {
+        self.problems_in(ProblemGroup::NeedsAttention)
+    }
+
+    /// Returns the other groups that have a problem, with their titles.
+    pub(crate) fn folded_problems(&self) -> Vec<(&'static str, Vec<&ProblemRow>)> {
+        let groups = [("Advice", ProblemGroup::Advice), ("Muted", ProblemGroup::Muted)];
+        let groups = groups.into_iter().map(|(title, group)| (title, self.problems_in(group)));
+        groups.filter(|(_, rows)| !rows.is_empty()).collect()
     }
 
     pub(crate) fn has_hidden_event_messages(&self) -> bool {
@@ -359,7 +392,13 @@ mod tests {
             cache.pods.apply_event(ObjectEvent::Apply(test_pod(name, phase, node)));
         }
         let raft = RaftStatus { leader: Some("a".into()), ..RaftStatus::default() };
-        let status = DashboardStatus::new(&cache, &raft, &MachineCache::default(), &RowFilter::default());
+        let status = DashboardStatus::new(
+            &cache,
+            &raft,
+            &MachineCache::default(),
+            &LedgerReport::default(),
+            &RowFilter::default(),
+        );
         let headline = &status.headline;
         assert_eq!((headline.nodes_ready, headline.nodes), (1, 2));
         assert_eq!((headline.pods_running, headline.pods), (2, 3));
@@ -377,6 +416,7 @@ mod tests {
             &cache,
             &RaftStatus::default(),
             &MachineCache::default(),
+            &LedgerReport::default(),
             &RowFilter::default(),
         );
         assert_eq!((status.pods.rows.len(), status.pods.total), (MAX_ROWS, MAX_ROWS + 7));
@@ -397,6 +437,7 @@ mod tests {
             &cache,
             &RaftStatus::default(),
             &MachineCache::default(),
+            &LedgerReport::default(),
             &RowFilter::default(),
         );
         assert_eq!(status.events.rows.len(), MAX_EVENTS);

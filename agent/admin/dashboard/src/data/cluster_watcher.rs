@@ -11,16 +11,15 @@ use cluster::raft_status::RaftStatus;
 use futures::StreamExt;
 use jiff::Timestamp;
 use machine_monitor::PodUsageHistory;
+use problem_ledger::LedgerReport;
 use problems::cluster_cache::{CachedRow, ClusterCache};
 use problems::machines::MachineCache;
 use problems::rows::{
-    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
-    JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
+    ClaimRow, CronJobRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow,
+    IngressRow, JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
 };
 use problems::text::sanitize_text;
-use problems::{
-    ClusterProblem, collect_problems, explain_pod, explain_pod_by_node, needs_stored_volumes, newest_warnings,
-};
+use problems::{EventIndex, explain_pod, explain_pod_by_node, needs_stored_volumes};
 use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -70,6 +69,7 @@ struct ClusterWatcherState {
     machine_audience: Audience,
     cluster_cache: watch::Sender<ClusterCache>,
     machine_cache: watch::Sender<MachineCache>,
+    ledger: watch::Sender<LedgerReport>,
     rendered_sections: watch::Sender<RenderedSections>,
 }
 
@@ -89,6 +89,7 @@ impl ClusterWatcher {
             machine_audience: Audience::default(),
             cluster_cache: watch::Sender::default(),
             machine_cache: watch::Sender::default(),
+            ledger: watch::Sender::default(),
             rendered_sections: watch::Sender::default(),
         }))
     }
@@ -116,7 +117,7 @@ impl ClusterWatcher {
     pub(crate) async fn current_status(&self, filter: &RowFilter) -> DashboardStatus {
         let _viewers = self.register_viewer();
         tokio::join!(self.wait_for_lists(), self.wait_for_reports(FIRST_REPORTS_TIMEOUT));
-        self.build_status(&self.0.machine_cache.borrow(), filter)
+        self.build_status(&self.0.machine_cache.borrow(), &self.0.ledger.borrow(), filter)
     }
 
     /// Waits longer for the first reports than a page does. A program gets no later push, so it would miss their faults.
@@ -137,13 +138,14 @@ impl ClusterWatcher {
                 fetch_machine(source, node_name).await
             }
         };
-        let (machines, ()) = tokio::join!(fetch_machines, self.wait_for_lists());
-        let mut status = self.build_status(&machines, &RowFilter::default());
+        let (machines, ledger, ()) =
+            tokio::join!(fetch_machines, source.fetch_ledger(), self.wait_for_lists());
+        let mut status = self.build_status(&machines, &ledger, &RowFilter::default());
         status.machines.retain(|machine| machine.name == node_name);
         status
     }
 
-    /// Waits for the lists, and returns new reports of all nodes for [`Self::find_problems`]. The caller has to be a viewer.
+    /// Waits for the lists, and returns new reports of all nodes. The caller has to be a viewer.
     pub(super) async fn fetch_problem_sources(&self, report_timeout: Duration) -> MachineCache {
         let wait_for_lists = async {
             if self.raft_status().leader.is_some() {
@@ -159,14 +161,12 @@ impl ClusterWatcher {
         machines
     }
 
-    pub(crate) fn find_problems(&self, machines: &MachineCache) -> Vec<ClusterProblem> {
-        let (raft, cache) = (self.raft_status(), self.0.cluster_cache.borrow());
-        collect_problems(&cache, &raft, machines, Timestamp::now())
+    pub(super) async fn fetch_ledger(&self) -> LedgerReport {
+        self.0.machine_reports.fetch_ledger().await
     }
 
-    /// Whether there is a leader, and all lists are current.
-    pub(crate) fn has_current_objects(&self) -> bool {
-        self.raft_status().leader.is_some() && self.0.cluster_cache.borrow().current_outage().is_none()
+    pub(super) fn read_cache<T>(&self, read: impl FnOnce(&ClusterCache) -> T) -> T {
+        read(&self.0.cluster_cache.borrow())
     }
 
     /// Whether the host belongs to a site, or is `SERVICE.NAMESPACE` of a Service that can lead to the nodes.
@@ -194,7 +194,7 @@ impl ClusterWatcher {
         let pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?;
         let mut pod = cache.correct_pod_status(pod).into_owned();
         pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines, Timestamp::now())
-            .or_else(|| explain_pod(&pod, &newest_warnings(&cache.events)));
+            .or_else(|| explain_pod(&pod, &cache, &EventIndex::new(&cache)));
         let events = pod_events(&cache.events, &pod);
         Ok((pod, events))
     }
@@ -234,8 +234,13 @@ impl ClusterWatcher {
         self.0.raft.borrow().clone()
     }
 
-    fn build_status(&self, machines: &MachineCache, filter: &RowFilter) -> DashboardStatus {
-        DashboardStatus::new(&self.0.cluster_cache.borrow(), &self.raft_status(), machines, filter)
+    fn build_status(
+        &self,
+        machines: &MachineCache,
+        ledger: &LedgerReport,
+        filter: &RowFilter,
+    ) -> DashboardStatus {
+        DashboardStatus::new(&self.0.cluster_cache.borrow(), &self.raft_status(), machines, ledger, filter)
     }
 
     async fn run_watches(self) {
@@ -249,6 +254,7 @@ impl ClusterWatcher {
                 self.watch_kind::<StatefulSetRow>(),
                 self.watch_kind::<DaemonSetRow>(),
                 self.watch_kind::<JobRow>(),
+                self.watch_kind::<CronJobRow>(),
                 self.watch_kind::<ClaimRow>(),
                 self.watch_kind::<EndpointSliceRow>(),
                 self.watch_kind::<VolumeRow>(),
@@ -267,9 +273,12 @@ impl ClusterWatcher {
 
     async fn collect_machine_reports(self) {
         // Old reports would look current to the next viewer.
-        let drop_reports = || drop(self.0.machine_cache.send_replace(MachineCache::default()));
+        let drop_reports = || {
+            self.0.machine_cache.send_replace(MachineCache::default());
+            self.0.ledger.send_replace(LedgerReport::default());
+        };
         tokio::select! {
-            () = collect_reports(&*self.0.machine_reports, &*self.0.usage, &self.0.machine_cache) => {}
+            () = collect_reports(&*self.0.machine_reports, &*self.0.usage, &self.0.machine_cache, &self.0.ledger) => {}
             () = self.0.machine_audience.wait_until_idle(drop_reports) => {}
         }
     }
@@ -331,11 +340,13 @@ impl ClusterWatcher {
         let _ = timeout(FIRST_SYNC_TIMEOUT, cache.wait_for(ClusterCache::is_sync_finished)).await;
         cache.mark_changed();
         let mut machines = self.0.machine_cache.subscribe();
+        let mut ledger = self.0.ledger.subscribe();
         loop {
             let is_closed = tokio::select! {
                 changed = raft.changed() => changed.is_err(),
                 changed = cache.changed() => changed.is_err(),
                 changed = machines.changed() => changed.is_err(),
+                changed = ledger.changed() => changed.is_err(),
             };
             if is_closed {
                 // The agent stops. Open event streams would delay the shutdown of the server.
@@ -346,11 +357,16 @@ impl ClusterWatcher {
             self.update_leader(&mut raft);
             cache.mark_unchanged();
             machines.mark_unchanged();
+            ledger.mark_unchanged();
             // A caller that only lists problems needs no HTML. The reports for the next viewer wake this loop.
             if !self.0.machine_audience.is_collecting() {
                 continue;
             }
-            let view = self.build_status(&self.0.machine_cache.borrow(), &RowFilter::default());
+            let view = self.build_status(
+                &self.0.machine_cache.borrow(),
+                &self.0.ledger.borrow(),
+                &RowFilter::default(),
+            );
             self.0
                 .rendered_sections
                 .send_if_modified(|sections| sections.render_changes(view, Timestamp::now()));

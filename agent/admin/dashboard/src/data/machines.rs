@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use machine_monitor::MachineReport;
+use problem_ledger::LedgerReport;
 use problems::machines::MachineCache;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -25,6 +26,10 @@ pub trait MachineReportSource: Send + Sync + 'static {
     fn node_names(&self) -> Vec<String>;
     /// Requests the report of a node. Returns `None` if the node does not answer, or if its agent is too old.
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport>;
+    /// Returns what the leader remembers of the problems. It takes at most a second, and is empty without an answer.
+    async fn fetch_ledger(&self) -> LedgerReport {
+        LedgerReport::default()
+    }
 }
 
 /// Requests the report of only one node.
@@ -67,11 +72,14 @@ pub(crate) async fn collect_reports(
     source: &dyn MachineReportSource,
     usage: &dyn UsageSource,
     cache: &watch::Sender<MachineCache>,
+    ledger: &watch::Sender<LedgerReport>,
 ) {
     loop {
         let names = list_node_names(source);
         cache.send_if_modified(|cache| cache.retain_nodes(&names));
         tokio::join!(
+            // The rules depend on the time, so this also wakes the renderer if nothing has changed.
+            async { drop(ledger.send_replace(source.fetch_ledger().await)) },
             join_all(names.iter().map(|name| update_report(source, cache, name))),
             join_all(names.iter().map(|name| update_usage_report(usage, cache, name))),
         );

@@ -1,6 +1,7 @@
 //! Draws the load of a machine or pod as paths for inline SVG elements, which need neither scripts nor further requests.
 
-use machine_monitor::{PodUsageSample, UsageSample};
+use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, PodUsageSample, UsageSample};
+use problems::machines::MachineSummary;
 use problems::text::format_millicores;
 use std::fmt::Write as _;
 use sys::format_size;
@@ -81,7 +82,7 @@ impl UsageChart {
 type ChartDefinition<S> = (&'static str, ChartUnit, fn(&S) -> Option<u64>);
 
 /// Draws CPU, memory, disk and network.
-pub(crate) fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -> Vec<UsageChart> {
+fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -> Vec<UsageChart> {
     let definitions: [ChartDefinition<UsageSample>; 4] = [
         ("CPU", ChartUnit::Percent, |sample| sample.cpu.map(u64::from)),
         ("Memory", ChartUnit::Percent, |sample| sample.memory.map(u64::from)),
@@ -91,6 +92,14 @@ pub(crate) fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -
         }),
     ];
     draw_charts(&definitions, samples, max_samples)
+}
+
+pub(crate) fn draw_last_hour(machine: &MachineSummary) -> Vec<UsageChart> {
+    draw_machine_charts(&machine.report.last_hour, HOUR_SAMPLES)
+}
+
+pub(crate) fn draw_last_day(machine: &MachineSummary) -> Vec<UsageChart> {
+    draw_machine_charts(&machine.report.last_day, DAY_SAMPLES)
 }
 
 pub(crate) fn draw_pod_charts(samples: &[PodUsageSample], max_samples: usize) -> Vec<UsageChart> {

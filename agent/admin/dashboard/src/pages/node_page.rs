@@ -3,11 +3,11 @@
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use jiff::Timestamp;
-use problems::machines::MachineSummary;
 use problems::text::encode_url_component;
 
 use crate::data::monitoring::node_queries;
 use crate::filter::RowFilter;
+use crate::pages::chart::{draw_last_day, draw_last_hour};
 use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};
@@ -38,8 +38,8 @@ pub(crate) async fn get_node_page(
     }
     let draw_panel = async {
         match period {
-            ChartPeriod::Hour => ChartPanel::from_agent(period, machine.map(MachineSummary::charts_of_hour)),
-            ChartPeriod::Day => ChartPanel::from_agent(period, machine.map(MachineSummary::charts_of_day)),
+            ChartPeriod::Hour => ChartPanel::from_agent(period, machine.map(draw_last_hour)),
+            ChartPeriod::Day => ChartPanel::from_agent(period, machine.map(draw_last_day)),
             ChartPeriod::Weeks => {
                 ChartPanel::from_monitoring(
                     &state.monitoring,

@@ -94,6 +94,7 @@ pub(crate) enum PageSection {
     Sites,
     Pods,
     Nodes,
+    History,
     Claims,
     Devices,
     Services,
@@ -113,7 +114,7 @@ macro_rules! sections {
     };
 }
 
-sections!(Alerts "sections/alerts.html", Nodes "sections/nodes.html", Pods "sections/pods.html", Services "sections/services.html", Events "sections/events.html");
+sections!(Alerts "sections/alerts.html", Problems "sections/problems.html", Nodes "sections/nodes.html", Pods "sections/pods.html", Services "sections/services.html", Events "sections/events.html");
 
 #[derive(Template)]
 #[template(path = "sections/claims.html")]
@@ -134,8 +135,8 @@ struct SitesTemplate<'a> {
 }
 
 #[derive(Template)]
-#[template(path = "sections/problems.html")]
-struct ProblemsTemplate<'a> {
+#[template(path = "sections/history.html")]
+struct HistoryTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
@@ -147,13 +148,14 @@ struct HeadlineTemplate<'a> {
 
 impl PageSection {
     /// All sections, in page order.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Alerts,
         Self::Problems,
         Self::Headline,
         Self::Sites,
         Self::Pods,
         Self::Nodes,
+        Self::History,
         Self::Claims,
         Self::Devices,
         Self::Services,
@@ -167,6 +169,7 @@ impl PageSection {
             Self::Sites => "sites",
             Self::Problems => "problems",
             Self::Nodes => "nodes",
+            Self::History => "history",
             Self::Pods => "pods",
             Self::Services => "services",
             Self::Claims => "claims",
@@ -184,9 +187,12 @@ impl PageSection {
             Self::Headline => old.headline == new.headline,
             Self::Sites => old.sites == new.sites,
             Self::Problems => {
-                old.problems == new.problems && old.has_hidden_details == new.has_hidden_details
+                old.problems == new.problems
+                    && old.problem_counts == new.problem_counts
+                    && old.has_hidden_details == new.has_hidden_details
             }
             Self::Nodes => old.node_cards() == new.node_cards(),
+            Self::History => old.history == new.history,
             Self::Pods => old.pods == new.pods && old.workloads == new.workloads,
             Self::Services => old.services == new.services,
             Self::Claims => old.claims == new.claims && old.deleted_volumes == new.deleted_volumes,
@@ -200,7 +206,8 @@ impl PageSection {
             Self::Alerts => Alerts { view, now }.render(),
             Self::Headline => HeadlineTemplate { view }.render(),
             Self::Sites => SitesTemplate { view }.render(),
-            Self::Problems => ProblemsTemplate { view }.render(),
+            Self::Problems => Problems { view, now }.render(),
+            Self::History => HistoryTemplate { view }.render(),
             Self::Nodes => Nodes { view, now }.render(),
             Self::Pods => Pods { view, now }.render(),
             Self::Services => Services { view, now }.render(),

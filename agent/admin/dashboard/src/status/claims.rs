@@ -61,13 +61,17 @@ pub(crate) struct CopiedData {
 }
 
 impl CopiedData {
-    pub(super) fn new(cache: &ClusterCache, machines: &MachineCache) -> Self {
+    pub(super) fn new(cache: &ClusterCache, machines: &MachineCache, restore_proved_at: Option<i64>) -> Self {
         let mut claims = collect_claims(cache, machines, &RowFilter::default());
         claims.retain(|claim| claim.row.phase == "Bound");
         let in_state = |state: CopyState| claims.iter().filter(move |claim| claim.copy_state == state);
         let used: Option<u64> = claims.iter().try_fold(0, add_used_bytes);
         let sizes = in_state(CopyState::Copied).try_fold(0, add_used_bytes).zip(used);
-        let test_restore_time = cache.volumes.rows().filter_map(|volume| volume.test_restore_time).max();
+        // A leader of an earlier version records test restores only on the volumes.
+        let volume_times = cache.volumes.rows().filter_map(|volume| volume.test_restore_time);
+        let test_restore_time = restore_proved_at
+            .and_then(|seconds| Timestamp::from_second(seconds).ok())
+            .or_else(|| volume_times.max());
         Self {
             test_restore_age_seconds: test_restore_time
                 .map(|time| Timestamp::now().duration_since(time).as_secs().max(0)),

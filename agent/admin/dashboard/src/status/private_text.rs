@@ -3,23 +3,23 @@
 
 use std::collections::BTreeSet;
 
-use problems::ClusterProblem;
-use problems::Diagnosis;
 use problems::machines::MachineCache;
 use problems::rows::{EventRow, PodRow};
+use problems::{ClusterProblem, Diagnosis};
 
 use super::DashboardStatus;
 use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;
 
 /// A problem does not say which object its detail comes from, so a viewer has to be allowed to list all these kinds.
-const KINDS_WITH_PROBLEMS: [&str; 9] = [
+const KINDS_WITH_PROBLEMS: [&str; 10] = [
     "Event",
     "Pod",
     "Deployment",
     "StatefulSet",
     "DaemonSet",
     "Job",
+    "CronJob",
     "PersistentVolumeClaim",
     "Service",
     "Ingress",
@@ -65,7 +65,7 @@ impl<'a> TextRedactor<'a> {
 
     /// Covers all tables except the events, which lose their text before the filter can search it.
     pub(super) fn redact_status(&mut self, status: &mut DashboardStatus, machines: &MachineCache) {
-        for problem in &mut status.problems.rows {
+        for problem in status.problems.rows.iter_mut().map(|row| &mut row.problem) {
             let sources = problem_sources(problem, machines);
             status.has_hidden_details |= self.redact(&mut problem.diagnosis.detail, sources);
         }

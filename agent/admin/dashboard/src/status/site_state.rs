@@ -1,10 +1,13 @@
-//! Judges whether a site works, from the endpoints of its Services and the faults that the nodes report.
+//! Judges whether a site works, from the endpoints of its Services and the list of problems.
 
 use api_client::selector::contains_labels;
+use problems::ObjectKey;
 use problems::cluster_cache::ClusterCache;
 use problems::machines::MachineCache;
 use problems::rows::StatusStyle;
 use serde::Serialize;
+
+use super::problem_rows::FailingObjects;
 
 /// Sorted from the best state to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -13,7 +16,7 @@ pub(crate) enum SiteState {
     /// Its workload is scaled to zero.
     Stopped,
     Unknown,
-    /// A node reports a fault, or only some backends have a ready pod.
+    /// A problem affects the site, such as failing requests, or only some backends have a ready pod.
     Degraded,
     Down,
 }
@@ -61,21 +64,29 @@ pub(super) struct SiteBackend<'a> {
     pub(super) port: Option<&'a str>,
 }
 
-pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: &MachineCache) -> SiteState {
+pub(super) fn judge_site(
+    site: &SiteObject<'_>,
+    cache: &ClusterCache,
+    machines: &MachineCache,
+    failing: &FailingObjects<'_>,
+) -> SiteState {
     if cache.current_outage().is_some() {
         return SiteState::Unknown;
     }
-    let has_fault = |kind: &str, namespace: &str, name: &str| {
-        let mut faults = machines.object_faults().map(|(_, fault)| fault);
-        faults.any(|fault| fault.kind == kind && fault.namespace == namespace && fault.name == name)
-    };
-    let is_faulty = has_fault(site.kind, site.namespace, site.name)
-        || site.backends.iter().any(|backend| has_fault("Service", backend.namespace, backend.service_name));
+    let services = site
+        .backends
+        .iter()
+        .map(|backend| ObjectKey::new("Service", backend.namespace, backend.service_name));
+    let objects = Vec::from_iter(services.chain([ObjectKey::new(site.kind, site.namespace, site.name)]));
+    let is_faulty = objects.iter().any(|object| failing.observed.contains(object));
     let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
     match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
         state if is_faulty => state.max(SiteState::Degraded),
         // Faults come from the reports of the nodes. Before the first report, a faulty site would be shown as ready.
         SiteState::Ready if machines.machines().next().is_none() => SiteState::Unknown,
+        SiteState::Ready if objects.iter().any(|object| failing.unconfirmed.contains(object)) => {
+            SiteState::Unknown
+        }
         state => state,
     }
 }

@@ -9,6 +9,7 @@ use problems::rows::{HttpListener, HttpRouteRow, IngressRow, SiteAddress, SiteHo
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME};
 use serde::Serialize;
 
+use super::problem_rows::FailingObjects;
 use super::site_state::{SiteBackend, SiteObject, SiteState, judge_site};
 use crate::filter::RowFilter;
 
@@ -31,6 +32,7 @@ pub(crate) struct SiteLink {
 pub(super) fn collect_sites(
     cache: &ClusterCache,
     machines: &MachineCache,
+    failing: &FailingObjects<'_>,
     filter: &RowFilter,
 ) -> Vec<SiteLink> {
     let (mut sites, mut indexes) = (Vec::<SiteLink>::new(), BTreeMap::<String, usize>::new());
@@ -40,7 +42,7 @@ pub(super) fn collect_sites(
             if !filter.matches(object.namespace, [object.name, &address]) {
                 continue;
             }
-            let state = judge_site(&object, cache, machines);
+            let state = judge_site(&object, cache, machines, failing);
             match indexes.entry(address.clone()) {
                 Entry::Occupied(index) => {
                     sites[*index.get()].state = sites[*index.get()].state.combine(state)

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use problems::ObjectKey;
 use problems::cluster_cache::ClusterCache;
 use problems::machines::MachineCache;
-use problems::rows::{JobProgress, JobState, PodRow, StatusStyle};
-use problems::text::filtered_page_path;
-use problems::text::{ObjectTime, format_millicores};
+use problems::rows::{JobProgress, JobRow, JobState, PodRow, StatusStyle};
+use problems::text::{ObjectTime, filtered_page_path, format_millicores};
 use serde::Serialize;
 use sys::format_size;
 
+use super::problem_rows::FailingObjects;
 use crate::filter::RowFilter;
 
 /// So many workloads are always visible, and the others are folded.
@@ -17,6 +18,7 @@ pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
 /// Without a filter, the page has rows for so many pods, and links to the others. It is sent again after each change.
 const MAX_INLINE_PODS: usize = 100;
 const MAX_INLINE_PODS_PER_WORKLOAD: usize = 20;
+const CRON_JOB_KIND: &str = "CronJob";
 
 /// A workload, or the pods of a namespace that have no controller. For those, `kind` and `name` are empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -29,8 +31,13 @@ pub(crate) struct WorkloadSummary {
     /// Known for Deployments, StatefulSets and DaemonSets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) desired_replicas: Option<usize>,
+    /// A CronJob has the progress of its newest Job.
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<JobProgress>,
+    #[serde(skip)]
+    newest_job: Option<ObjectTime>,
+    #[serde(skip)]
+    is_suspended: bool,
     pub(crate) active_pods: usize,
     /// Includes the pods that have ended.
     #[serde(skip)]
@@ -80,6 +87,17 @@ impl WorkloadSummary {
     }
 
     pub(crate) fn status_text(&self) -> String {
+        if self.kind == CRON_JOB_KIND {
+            let text = match self.job.map(|job| job.state) {
+                Some(JobState::Running) => "Running",
+                _ if self.is_suspended => "Suspended",
+                Some(JobState::Failed) => "Last run failed",
+                _ if self.has_problem => "Has a problem",
+                Some(JobState::Complete) => "Completed",
+                Some(JobState::Suspended) | None => "Waiting",
+            };
+            return text.to_owned();
+        }
         if let Some(JobProgress { state, succeeded, completions }) = self.job {
             return match state {
                 JobState::Running => format!("{succeeded}/{completions} completed"),
@@ -102,12 +120,13 @@ impl WorkloadSummary {
             Some(JobState::Running) if !self.has_problem && !self.has_lost_pod => {
                 return StatusStyle::InProgress;
             }
+            _ if self.has_problem => return StatusStyle::Problem,
+            _ if self.is_suspended => return StatusStyle::Inactive,
             Some(JobState::Running | JobState::Failed) => return StatusStyle::Problem,
             Some(JobState::Suspended | JobState::Complete) => return StatusStyle::Inactive,
             None => {}
         }
         match self.desired_replicas.unwrap_or(self.active_pods) {
-            _ if self.has_problem => StatusStyle::Problem,
             0 if self.desired_replicas.is_none() && !self.has_completed() => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
             replicas if self.ready_replicas >= replicas => StatusStyle::Healthy,
@@ -124,6 +143,7 @@ type WorkloadKey<'a> = (&'a str, &'a str, &'a str);
 pub(super) fn collect_workloads<'a>(
     cache: &'a ClusterCache,
     machines: &MachineCache,
+    failing: &FailingObjects<'_>,
     all_pods: &[&'a PodRow],
     shown_pods: &'a [PodRow],
     filter: &RowFilter,
@@ -133,13 +153,19 @@ pub(super) fn collect_workloads<'a>(
         let workload = workloads.entry((row.namespace.as_str(), row.name.as_str(), row.kind)).or_default();
         workload.ready_replicas = row.ready_replicas;
         workload.desired_replicas = Some(row.desired_replicas);
-        workload.has_problem = row.problem.is_some();
+        workload.is_selected = filter.matches(&row.namespace, [&row.name]);
+    }
+    for row in cache.cron_jobs.rows() {
+        let workload = workloads.entry((&row.namespace, &row.name, CRON_JOB_KIND)).or_default();
+        workload.is_suspended = row.is_suspended;
         workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
     for row in cache.jobs.rows() {
-        let workload = workloads.entry((row.namespace.as_str(), row.name.as_str(), "Job")).or_default();
-        workload.job = Some(row.progress);
-        workload.is_selected = filter.matches(&row.namespace, [&row.name]);
+        let workload = workloads.entry(job_key(row)).or_default();
+        if workload.newest_job <= Some(row.creation_timestamp) {
+            (workload.job, workload.newest_job) = (Some(row.progress), Some(row.creation_timestamp));
+        }
+        workload.is_selected |= filter.matches(&row.namespace, [&row.name]);
     }
     for pod in all_pods {
         let workload = workloads.entry(workload_key(pod, cache)).or_default();
@@ -157,7 +183,7 @@ pub(super) fn collect_workloads<'a>(
         };
         *newest_pod = Some(pod.creation_timestamp).max(*newest_pod);
         // An ended pod with an owner is no problem of the workload, because its controller replaces failed pods.
-        workload.has_problem |= pod.problem.is_some() && (pod.is_active() || pod.owner.is_none());
+        workload.has_problem |= pod.health.failure.is_some() && (pod.is_active() || pod.owner.is_none());
         if pod.is_active() {
             workload.active_pods += 1;
             workload.ready_pods += usize::from(pod.is_ready);
@@ -177,6 +203,8 @@ pub(super) fn collect_workloads<'a>(
             Some(_) if workload.has_lost_pod => workload.ready_replicas.min(workload.ready_pods),
             Some(_) => workload.ready_replicas,
         },
+        has_problem: workload.has_problem
+            || failing.observed.contains(&ObjectKey::new(kind, namespace, name)),
         ..workload
     });
     let mut summaries: Vec<WorkloadSummary> = summaries.collect();
@@ -212,8 +240,19 @@ fn limit_inline_pods(workloads: &mut [WorkloadSummary]) {
     }
 }
 
-fn workload_key<'a>(pod: &'a PodRow, cache: &ClusterCache) -> WorkloadKey<'a> {
+/// All Jobs of a CronJob share one row.
+fn job_key(job: &JobRow) -> WorkloadKey<'_> {
+    match &job.cron_job_name {
+        Some(name) => (&job.namespace, name, CRON_JOB_KIND),
+        None => (&job.namespace, &job.name, "Job"),
+    }
+}
+
+fn workload_key<'a>(pod: &'a PodRow, cache: &'a ClusterCache) -> WorkloadKey<'a> {
     let Some(owner) = &pod.owner else { return (&pod.namespace, "", "") };
+    if let Some(job) = cache.jobs.get(&pod.namespace, &owner.name).filter(|_| owner.kind == "Job") {
+        return job_key(job);
+    }
     match &owner.deployment_name {
         Some(name) if cache.deployments.get(&pod.namespace, name).is_some() => {
             (&pod.namespace, name, "Deployment")

@@ -21,6 +21,7 @@ impl ListPermission {
             "DaemonSet" => ("apps", "daemonsets"),
             "Deployment" => ("apps", "deployments"),
             "StatefulSet" => ("apps", "statefulsets"),
+            "CronJob" => ("batch", "cronjobs"),
             "Job" => ("batch", "jobs"),
             "Ingress" => ("networking.k8s.io", "ingresses"),
             "Gateway" => ("gateway.networking.k8s.io", "gateways"),

@@ -12,12 +12,13 @@ const REVIEWED_FIELDS: &str = "
 headline: leader
 headline.away: since reason
 sites.items: kind namespace name address url state
-problems.items: id reportingNodes explanation nextStep detail
+problems.items: id severity headline since reportingNodes explanation nextStep detail
 problems.items.objects: kind namespace name page
-machines: name board bootSlot
+history.items: kind time summary
+machines: name board bootSlot unjudgedReasons uncleanBootId
 machines.diskWrites: disk
 machines.faults: name impact message remedy
-machines.objectFaults: kind namespace name reason explanation nextStep detail updateImpact
+machines.objectFaults: kind namespace name reason explanation nextStep detail updateImpact severity
 nodes.items: name status roles addresses kubeletVersion architecture creationTimestamp updateAvailable
 nodes.items.capacity: cpu memory
 nodes.items.problem: explanation nextStep detail
@@ -32,7 +33,12 @@ devices.items: name nodeName
 services.items: namespace name type clusterIP externalIPs ports creationTimestamp
 raft: leader voters learners thisNode thisRole diskError
 events.items: lastTimestamp type reason namespace object message
+remedy: text
+remedy.action: type argv node kind namespace name path task
+remedy.action.argv: prefix input
 ";
+/// The fields that contain a `Remedy`. The paths of its fields begin with `remedy` in all objects.
+const REMEDY_FIELDS: [&str; 2] = ["remedy", "remedySteps"];
 
 pub(crate) fn to_reviewed_json(status: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     let mut json = Vec::new();
@@ -51,7 +57,13 @@ struct ReviewedFieldFormatter {
 impl ReviewedFieldFormatter {
     fn is_in_reviewed_field(&self) -> bool {
         let Some((key, parents)) = self.keys.split_last() else { return false };
-        let prefix = format!("\n{}: ", parents.join("."));
+        let path = match parents.iter().position(|parent| REMEDY_FIELDS.contains(&parent.as_str())) {
+            Some(index) => {
+                parents[index + 1..].iter().fold("remedy".to_owned(), |path, key| path + "." + key)
+            }
+            None => parents.join("."),
+        };
+        let prefix = format!("\n{path}: ");
         let fields = REVIEWED_FIELDS.split_once(&prefix).and_then(|(_, rest)| rest.lines().next());
         fields.is_some_and(|fields| fields.split(' ').any(|field| field == key))
     }

@@ -13,6 +13,7 @@ use machine_monitor::{
     DiskWrites, MachineReport, ObjectFault, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts,
     UsageSample,
 };
+use problem_ledger::LedgerReport;
 use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,12 +22,12 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The number of watches while a user views the pages, without the Gateway API.
-pub const WATCH_COUNT: usize = 12;
+pub const WATCH_COUNT: usize = 13;
 
 /// The resources that are missing without the definitions of the Gateway API.
 const GATEWAY_RESOURCES: [&str; 2] = ["gateways", "httproutes"];
 /// The resources that earlier versions do not let nodes list.
-const NEW_RESOURCES: [&str; 4] = ["statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"];
+const NEW_RESOURCES: [&str; 5] = ["statefulsets", "daemonsets", "jobs", "cronjobs", "persistentvolumeclaims"];
 
 #[derive(Default)]
 pub struct FakeMachineState {
@@ -39,6 +40,7 @@ pub struct FakeMachineState {
     pub object_faults: Vec<ObjectFault>,
     /// While set, `pi-100` has enough power and `pi-101` answers.
     pub are_machines_healthy: bool,
+    pub ledger: LedgerReport,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
     /// The address and the path of each query to the monitoring add-on.
@@ -205,6 +207,10 @@ impl MachineReportSource for FakeMachines {
         vec!["pi-100".into(), "pi-101".into(), "pi-102".into()]
     }
 
+    async fn fetch_ledger(&self) -> LedgerReport {
+        self.0.machines.borrow().ledger.clone()
+    }
+
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport> {
         self.0.machines.send_modify(|state| {
             state.requested_machines.insert(node_name.to_owned());
@@ -334,7 +340,9 @@ pub fn pod_object(
 ) -> Value {
     json!({ "metadata": { "namespace": "default", "name": name, "creationTimestamp": creation_timestamp },
         "spec": { "nodeName": node, "containers": [{ "name": "c", "env": [{ "name": "PASSWORD", "value": "hunter2" }] }] },
-        "status": { "phase": phase, "podIP": "10.1.2.7", "containerStatuses": [{ "name": "c", "image": "i",
+        "status": { "phase": phase, "podIP": "10.1.2.7",
+            "conditions": [{ "type": "Ready", "status": if ready { "True" } else { "False" } }],
+            "containerStatuses": [{ "name": "c", "image": "i",
             "imageID": "", "ready": ready, "restartCount": if ready { 0 } else { 6 }, "state": state }] } })
 }
 

@@ -11,6 +11,7 @@ mod machines;
 mod objects;
 mod outages;
 mod private_text;
+mod problem_display;
 mod problems;
 mod routes;
 mod sites;
@@ -32,8 +33,10 @@ use tower::ServiceExt;
 
 const CREATION_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
 /// The sections of the page that change while a user views it.
-const SECTIONS: [&str; 10] =
-    ["alerts", "problems", "headline", "sites", "pods", "nodes", "claims", "devices", "services", "events"];
+const SECTIONS: [&str; 11] = [
+    "alerts", "problems", "headline", "sites", "pods", "nodes", "history", "claims", "devices", "services",
+    "events",
+];
 
 struct TestDashboard {
     api: FakeApi,

@@ -25,8 +25,6 @@ impl TestDashboard {
         };
         let is_ready = status == "Running";
         let mut pod = pod_object(name, "pi-102", phase, state, is_ready, CREATION_TIMESTAMP);
-        pod["status"]["conditions"] =
-            json!([{"type": "Ready", "status": if is_ready { "True" } else { "False" }}]);
         pod["metadata"]["labels"] = json!({"pod-template-hash": "5d4f9"});
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": owner_kind, "name": owner, "uid": owner, "controller": true}]);
         self.api.put_object("pods", pod);

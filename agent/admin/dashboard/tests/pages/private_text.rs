@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::http::{Method, StatusCode};
 use dashboard::ConfiguredHostNames;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind};
 use serde_json::json;
 
 use crate::fake::{event_object, node_object, pod_object};
@@ -39,17 +39,11 @@ fn dashboard_with_secrets() -> TestDashboard {
     dashboard.put_local_volume("db", "pi-100");
     let stored = json!({"volume": "pvc-db", "path": "/v", "kind": {"Directory": {"epoch": 1}}, "problem": "SECRET-copy"});
     dashboard.put_usage_report("pi-102", json!({"storedVolumes": [stored]}));
-    let faults =
-        [("Ingress", "SECRET-ingress"), ("Certificate", "SECRET-custom")].map(|(kind, detail)| ObjectFault {
-            kind: kind.into(),
-            namespace: "default".into(),
-            name: kind.to_lowercase(),
-            reason: "Refused".into(),
-            explanation: format!("The {kind} does not work."),
-            next_step: "Correct it.".into(),
-            detail: detail.into(),
-            ..ObjectFault::default()
-        });
+    let faults = [("Ingress", "SECRET-ingress"), ("Certificate", "SECRET-custom")].map(|(kind, detail)| {
+        ObjectFault::new(ProblemKind::SiteRefused, kind, "default", &kind.to_lowercase())
+            .with_explanation(format!("The {kind} does not work."))
+            .with_detail(detail)
+    });
     dashboard.api.machines.send_modify(|state| state.object_faults = faults.to_vec());
     dashboard
 }

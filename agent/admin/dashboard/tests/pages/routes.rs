@@ -80,7 +80,7 @@ async fn only_known_kinds_are_read_and_no_environment_is_shown() {
     }
     let resources: Vec<String> =
         dashboard.api.server.lock_state().requested_resources.iter().cloned().collect();
-    let expected = "daemonsets deployments endpointslices events gateways httproutes ingresses jobs nodes \
+    let expected = "cronjobs daemonsets deployments endpointslices events gateways httproutes ingresses jobs nodes \
         persistentvolumeclaims persistentvolumes pods services statefulsets";
     assert_eq!(resources.join(" "), expected);
 }

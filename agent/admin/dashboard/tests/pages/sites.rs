@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind, ProblemSeverity};
 use serde_json::{Value, json};
 
 use crate::fake::pod_object;
@@ -134,8 +134,8 @@ async fn each_site_has_a_state() {
         ("c", &["missing"], "Down"),
         ("d", &["up", "unready"], "Degraded"),
         ("e", &["wrong-port"], "Degraded"),
-        ("expired", &["up"], "Degraded"),
-        ("f", &["stopped"], "Stopped"),
+        ("failing", &["up"], "Degraded"),
+        ("frozen", &["stopped"], "Stopped"),
         ("g", &[], "Unknown"),
         ("h", &["lost"], "Down"),
     ];
@@ -148,14 +148,15 @@ async fn each_site_has_a_state() {
         dashboard.put("ingresses", name, json!({"spec": {"rules": [rule]}}));
     }
     let faults =
-        [("Ingress", "default", "expired"), ("Service", "default", "wrong-port"), ("Ingress", "other", "a")];
-    let faults = faults.map(|(kind, namespace, name)| ObjectFault {
-        kind: kind.into(),
-        namespace: namespace.into(),
-        name: name.into(),
-        ..ObjectFault::default()
-    });
-    dashboard.api.machines.send_modify(|state| state.object_faults = faults.to_vec());
+        [("Ingress", "default", "failing"), ("Service", "default", "wrong-port"), ("Ingress", "other", "a")];
+    let faults = faults
+        .map(|(kind, namespace, name)| ObjectFault::new(ProblemKind::RequestsFail, kind, namespace, name));
+    let advice = ObjectFault::new(ProblemKind::SiteRefused, "Ingress", "default", "a")
+        .with_severity(ProblemSeverity::Advice);
+    dashboard
+        .api
+        .machines
+        .send_modify(|state| state.object_faults = faults.into_iter().chain([advice]).collect());
     let list_states = async || {
         dashboard.status_items("sites").await.iter().map(|site| site["state"].clone()).collect::<Vec<_>>()
     };

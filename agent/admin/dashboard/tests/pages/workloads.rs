@@ -59,13 +59,33 @@ async fn all_kinds_of_workloads_have_their_desired_pods() {
     dashboard.put("jobs", "later", json!({"spec": {"suspend": true}}));
     let page = dashboard.get_text("/").await;
     for (key, state) in [
-        ("default/StatefulSet/db", "busy\">1/3 ready"),
+        ("default/StatefulSet/db", "bad\">1/3 ready"),
         ("default/DaemonSet/agent", "good\">2/2 ready"),
         ("default/Job/backup", "busy\">1/4 completed"),
         ("default/Job/later", "quiet\">Suspended"),
     ] {
         let html = workload_html(&page, key).unwrap();
         assert!(html.contains(state), "{html}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_job_takes_one_row_with_the_result_of_its_newest_job() {
+    let dashboard = test_dashboard();
+    dashboard.put("cronjobs", "dump", json!({"spec": {"schedule": "0 3 * * *", "jobTemplate": {}}}));
+    let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "dump", "uid": "dump", "controller": true});
+    // The names sort differently from the times, as for a Job that the owner has started.
+    for (name, day, result, phase, state) in [
+        ("dump-b", 1, "Failed", "Failed", "bad\">Last run failed"),
+        ("dump-a", 2, "Complete", "Succeeded", "quiet\">Completed"),
+    ] {
+        let metadata = json!({"uid": name, "ownerReferences": [owner], "creationTimestamp": format!("2026-01-0{day}T03:00:00Z")});
+        let status = json!({"conditions": [{"type": result, "status": "True"}]});
+        dashboard.put("jobs", name, json!({"metadata": metadata, "status": status}));
+        dashboard.put_owned_pod(&format!("{name}-1"), phase, "Job", name);
+        assert_eq!(dashboard.status_items("workloads").await.len(), 2);
+        let page = dashboard.get_text("/").await;
+        assert_contains(workload_html(&page, "default/CronJob/dump").unwrap(), &[state, "dump-b-1"]);
     }
 }
 
