@@ -51,6 +51,9 @@ fn check_first_hack_up(cluster: &TestCluster) {
     let host_networks = host_snapshot::host_networks();
     let output = run_hack_up(cluster, "--nodes 3");
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    // The workload is still starting, which is no problem. Advice can be about the machine that runs the test.
+    let info = cluster.run(1, "kube-config info");
+    assert!(!info.contains("[down]") && !info.contains("default/web"), "{info}");
     let built_agent = std::fs::read(tests::debug_agent_path()).expect("hack/up built it");
     assert!(
         built_agent == std::fs::read(cluster.host_directory().join("bin/bramble")).expect("a binary"),

@@ -112,7 +112,7 @@ fn node_pulls_with_the_ca_and_the_password_of_the_object() {
         LanServer::start(cluster, "docker-registry serve private.yml", &format!("-k https://{host}/"));
 
     cluster.run(1, &format!("kubectl run private --image {host}/library/busybox --restart Never -- true"));
-    cluster.wait_for_success(1, "kube-config info | grep 'registries.HOST.ca`'");
+    cluster.wait_for_success(1, "kube-config info | grep '`ca` under `registries`'");
     cluster.run(1, "kubectl -n kube-system create secret generic bob --from-literal username=bob --from-literal password=secret");
     let ca = std::fs::read_to_string(directory.join("ca.crt")).unwrap();
     cluster.run(1, &patch_command(&json!({"registries": {host: {"ca": ca, "secretName": "bob"}}})));

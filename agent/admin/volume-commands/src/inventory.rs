@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
+use problems::{CopyState, StrandedClaim, plan_recovery};
 use resources::rules::storage::{bound_volume_name, storage_bytes, storage_class_name};
 use volume_rules::{
     LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSettings, VolumeSurvey,
@@ -240,6 +241,21 @@ fn warn_of_deletion(survey: &VolumeSurvey, volume: &LocalVolume, data: &NodeData
     }
 }
 
+/// Returns the command that the list of problems gives for a volume whose directory is lost.
+fn describe_recovery(survey: &VolumeSurvey, owner: &ClaimedVolume) -> Option<String> {
+    let volume = &owner.volume;
+    let usable_data = || survey.data_of(volume).filter(|data| data.is_usable());
+    let is_copy_silent = volume.copy_node.as_ref().is_some_and(|node| survey.silent_nodes.contains(node));
+    let copy = match usable_data().filter_map(NodeData::copy_age_seconds).min() {
+        Some(age_seconds) => CopyState::Complete { age_seconds },
+        None if is_copy_silent || usable_data().next().is_some() => CopyState::Unknown,
+        None => CopyState::Missing,
+    };
+    let backup_age_seconds = read_backup_time(&owner.object).map(|time| sys::unix_now() - time.as_second());
+    let remedy = plan_recovery(&[StrandedClaim { name: owner.claim.to_string(), copy, backup_age_seconds }]);
+    Some(format!("type `{}`", remedy.steps.first()?.command()?))
+}
+
 fn describe_problem(
     survey: &VolumeSurvey,
     owner: &ClaimedVolume,
@@ -267,8 +283,7 @@ fn describe_problem(
     // The node may still run with the newest data, which a recovery from a copy would leave behind.
     let (has_data, has_backup) =
         (survey.data_of(volume).any(NodeData::is_usable), read_backup_time(&owner.object).is_some());
-    let recover =
-        if !has_data && has_backup { format!("type `kube-config volume restore {claim}`") } else { recover };
+    let recover = describe_recovery(survey, owner).unwrap_or(recover);
     if !nodes.iter().any(|object| object.metadata.name.as_ref() == Some(node)) {
         return Some(format!(
             "the Node {node} was deleted: if the node still runs, run `systemctl restart bramble` on it. Otherwise {recover}"

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_socket::{AgentInfo, AgentRole, ProblemList, ProblemQuery, call_agent, describe_age};
 use anyhow::Result;
+use auto_backup::format_local_time;
 use machine_monitor::NodeFault;
 use procfs::Current;
 use serde::Serialize;
@@ -15,6 +16,7 @@ use upgrade::CardSystem;
 
 use crate::agent_request::request_agent_info;
 use crate::output::json::print_json;
+use crate::output::problems::{format_history, format_problem_list};
 
 /// The agent needs at most three seconds for the list, unless the machine is overloaded.
 const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,7 +127,7 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
         (Ok(info), problems) => {
             print_node_info(&info);
             if info.role.is_in_cluster() {
-                println!("\n{}", format_problems(problems.as_ref()));
+                print_cluster_state(problems.as_ref());
             }
         }
         (Err(error), _) => println!("agent: {error}"),
@@ -139,30 +141,18 @@ pub(super) async fn request_problems(socket: &Path) -> Option<ProblemList> {
     response.ok()?.ok()
 }
 
-fn format_problems(list: Option<&ProblemList>) -> String {
+/// The problems come last, so that they are still on the screen.
+fn print_cluster_state(list: Option<&ProblemList>) {
     let Some(list) = list else {
-        return "Needs attention: unknown, because the agent sent no list".to_owned();
+        return println!("\nNeeds attention: unknown, because the agent sent no list");
     };
-    let count = match list.problems.len() {
-        0 if list.is_complete && list.silent_nodes.is_empty() => "nothing".to_owned(),
-        0 => "unknown".to_owned(),
-        count => count.to_string(),
-    };
-    let mut lines = vec![format!("Needs attention: {count}")];
-    for problem in &list.problems {
-        lines.push(format!("* {}", problem.explanation));
-        if !problem.objects.is_empty() {
-            lines.push(format!("  Affects {}.", problem.objects.join(", ")));
-        }
-        lines.push(format!("  {}", problem.next_step));
+    if let Some(time) = list.restore_proved_at {
+        println!("last test restore: {}", format_local_time(time));
     }
-    if !list.is_complete {
-        lines.push("The list may be incomplete or outdated, because the API has not answered.".to_owned());
+    if let Some(history) = format_history(list) {
+        println!("\n{history}");
     }
-    if !list.silent_nodes.is_empty() {
-        lines.push(format!("These nodes have not reported their faults: {}.", list.silent_nodes.join(", ")));
-    }
-    lines.join("\n")
+    println!("\n{}", format_problem_list(list));
 }
 
 impl MachineInfo {
@@ -259,24 +249,6 @@ mod tests {
     fn sizes_are_formatted_as_in_kubernetes_on_arm() {
         assert_eq!(format_gigabytes(2_424_044), "2.3GB");
         assert_eq!(format_gigabytes(11_382_472), "10GB");
-    }
-
-    #[test]
-    fn list_of_problems_says_what_is_unknown() {
-        let mut list = ProblemList { is_complete: true, ..ProblemList::default() };
-        assert_eq!(format_problems(Some(&list)), "Needs attention: nothing");
-        list.silent_nodes.push("node2".into());
-        assert!(format_problems(Some(&list)).starts_with("Needs attention: unknown\n"));
-        list.problems.push(agent_socket::ListedProblem {
-            objects: vec!["default/web".into()],
-            explanation: "It fails.".into(),
-            next_step: "Repair it.".into(),
-            ..agent_socket::ListedProblem::default()
-        });
-        assert_eq!(
-            format_problems(Some(&list)),
-            "Needs attention: 1\n* It fails.\n  Affects default/web.\n  Repair it.\nThese nodes have not reported their faults: node2."
-        );
     }
 
     #[test]

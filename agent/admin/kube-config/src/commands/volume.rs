@@ -16,8 +16,10 @@ use resources::values::time::format_human_duration;
 use sys::format_size;
 
 use crate::agent_request::post_to_agent;
+use crate::commands::info::request_problems;
 use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
+use crate::output::problems::format_problem;
 use crate::output::table::align_columns;
 
 /// `disable-node` has its own messages for a cluster that does not answer.
@@ -200,9 +202,14 @@ async fn list_volumes(socket: &Path, as_json: bool) -> Result<()> {
         eprintln!("warning: cannot list the data on this node: {error:#}");
     }
     if as_json {
-        print_json(&result?)?;
-    } else {
-        format_list(&result?).iter().for_each(|line| println!("{line}"));
+        return Ok(print_json(&result?)?);
+    }
+    format_list(&result?).iter().for_each(|line| println!("{line}"));
+    for problem in request_problems(socket).await.unwrap_or_default().problems {
+        let has_claim = problem.affected_objects.iter().any(|object| object.kind == "PersistentVolumeClaim");
+        if has_claim && !problem.is_muted && !problem.is_unconfirmed {
+            println!("\n{}", format_problem(&problem));
+        }
     }
     Ok(())
 }
