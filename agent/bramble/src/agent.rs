@@ -7,6 +7,7 @@ mod data_gate;
 mod disable_node;
 mod node_info;
 mod node_shutdown;
+mod range_change;
 pub(crate) mod runner;
 mod service_commands;
 mod settings_commands;
@@ -214,6 +215,9 @@ impl NodeAgent {
     /// Starts the node's services, or restarts them if the node's address, pod range, Raft id or incarnation changed,
     /// or its replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
     async fn start_from_files(&self, has_stable_cable: bool) -> Result<()> {
+        if let Some(settings) = self.running_node().and_then(|node| node.new_ranges.get().cloned()) {
+            self.stop_for_new_ranges(&settings).await?;
+        }
         if self.running_node().is_none() {
             let files = self.files.clone();
             sys::run_blocking(move || files.repair_for_start()).await?;
@@ -237,7 +241,8 @@ impl NodeAgent {
         let has_same_identity = |node: &Arc<RunningNode>| {
             // A new node starts without a pod range, and needs no restart for its first one.
             let has_same_range = node.state.pod_cidr.is_none() || node.state.pod_cidr == state.pod_cidr;
-            has_same_range && identity(&node.state) == identity(&state)
+            let has_same_overlap = node.is_address_in_ranges == node_address::is_address_in_ranges(&state);
+            has_same_range && has_same_overlap && identity(&node.state) == identity(&state)
         };
         let has_lost_entries =
             running_node.as_ref().is_some_and(|node| node.store.status().borrow().has_lost_entries);
@@ -278,6 +283,7 @@ impl NodeAgent {
         bootstrap: Option<ClusterBootstrap>,
     ) -> Result<RunningNode> {
         self.files.activate_pending_store(state.member.id)?;
+        self.remove_overlapping_network(&state).await;
         let start_config = NodeStartConfig {
             config: Arc::new(self.config.for_start(&self.settings).await),
             settings: self.settings.clone(),

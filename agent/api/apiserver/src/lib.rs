@@ -40,6 +40,7 @@ pub use bootstrap::ApiBootstrapError;
 pub use config::ApiServerConfig;
 pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
 pub use storage::{CONTROLLER_USER, csr_storage_key};
+pub use verbs::CLUSTER_IP_PREFIX;
 pub use webhook_client::BidirectionalStream;
 
 use crate::http::{ComponentRequest, RequestHandler};
@@ -67,6 +68,8 @@ pub struct ApiServer {
     config: Arc<ApiServerConfig>,
     verbs: Arc<ResourceVerbs>,
     requests: Arc<RequestHandler>,
+    storage: Arc<ObjectStorage>,
+    webhook_client: Arc<WebhookClient>,
 }
 
 impl ApiServer {
@@ -102,13 +105,13 @@ impl ApiServer {
         ));
         let requests = Arc::new(RequestHandler::new(
             Arc::clone(&config),
-            storage,
+            Arc::clone(&storage),
             Arc::clone(&verbs),
             tokens,
             is_leader,
             kubelets,
         ));
-        Self { config, verbs, requests }
+        Self { config, verbs, requests, storage, webhook_client }
     }
 
     /// Answers a request. The listener adds the authenticated user to the request's extensions; without a
@@ -133,6 +136,11 @@ impl ApiServer {
     /// Sets the function that adds the metrics of the controllers and the scheduler to `/metrics`.
     pub fn set_component_metrics(&self, append: impl Fn(&mut MetricsText) + Send + Sync + 'static) {
         self.requests.metrics.set_component_metrics(Box::new(append));
+    }
+
+    /// Returns why the webhook with this `clientConfig` cannot be reached, or keeps failing its calls.
+    pub async fn find_webhook_failure(&self, client_config: &serde_json::Value) -> Option<String> {
+        self.webhook_client.find_failure(&*self.storage, client_config).await
     }
 
     /// Returns a client that calls this server in the same process.

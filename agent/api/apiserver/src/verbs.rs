@@ -34,6 +34,7 @@ pub(crate) use watch::{ObjectWatch, WatchStart};
 use crate::admission::AdmissionChain;
 use crate::service_account_tokens::ServiceAccountTokens;
 use crate::storage::ObjectStorage;
+pub use service_allocator::CLUSTER_IP_PREFIX;
 use service_allocator::ServiceAllocator;
 pub(crate) use service_allocator::nth_address;
 use std::net::IpAddr;

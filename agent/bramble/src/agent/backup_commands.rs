@@ -266,12 +266,18 @@ impl NodeAgent {
             replaced_nodes: Vec::new(),
             moves_volumes: false,
         };
+        let copied_settings = verify_backup(&backup)?.settings;
+        let was_running = self.running_node().is_some();
+        // The copy can be older than a change of the ranges.
+        if self.running_node().is_some_and(|node| !node.state.settings.has_ranges_of(&copied_settings)) {
+            self.stop_for_new_ranges(&copied_settings).await?;
+        }
         let running_node = self.replace_status(super::AgentStatus::default()).running_node;
         if let Some(running_node) = &running_node {
             running_node.stop().await;
         }
         let install_result = cluster_restore::install_backup(&self.files, &backup, node);
-        if install_result.is_ok() && running_node.is_none() {
+        if install_result.is_ok() && !was_running {
             let message = format!("this node did not start, so the cluster continues with {description}");
             damaged_replica::keep_unreadable_replica(&self.files, message);
         }
@@ -288,6 +294,8 @@ impl NodeAgent {
         let local_address = std::net::SocketAddr::from(([127, 0, 0, 1], self.config.api_port));
         write_administrator_kubeconfig(&self.files, &ClusterCas::load(node.kv())?, local_address)?;
         progress.report(format!("kubeconfig: {}", self.files.kubeconfig_path().display()));
+        self.replace_unusable_ranges(progress).await?;
+        let node = self.require_running_node()?;
         let readiness = node.wait_until_api_is_ready().await;
         readiness.context("the cluster was restored, but cannot be used yet")?;
         let own_name = &node.state.member.name;

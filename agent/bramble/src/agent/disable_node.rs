@@ -75,7 +75,7 @@ impl NodeAgent {
             progress.report(format!("This node keeps a copy of the cluster's state, {path}: delete it, or use it with kube-config restore"));
         }
         self.stop_node_and_remove_pods(progress).await;
-        self.remove_networking(progress).await;
+        self.remove_networking(|leftover| progress.report(leftover)).await;
         self.delete_cluster_files()?;
         if let (LeaveOutcome::Left { are_images_copied }, None) = (outcome, last_state) {
             state_copies::delete_all_copies(&self.files.state_copies_directory())?;
@@ -152,23 +152,19 @@ impl NodeAgent {
         }
     }
 
-    async fn remove_networking(&self, progress: &ProgressReporter) {
+    pub(super) async fn remove_networking(&self, report: impl Fn(String)) {
         if let Err(error) = forwarder_process::remove_forwarder(&self.config.run_dir).await {
-            progress.report(format!(
-                "The forwarder of services could not be stopped ({error:#}); a reboot ends it"
-            ));
+            report(format!("The forwarder of services could not be stopped ({error:#}); a reboot ends it"));
         }
         if let Err(error) = service_connections::detach_connect_program(&self.config) {
-            progress.report(format!("{error:#}; a reboot removes the BPF programs"));
+            report(format!("{error:#}; a reboot removes the BPF programs"));
         }
         let remove_network = async {
             network_policy::remove_policy_rules().await?;
             anyhow::Ok(network::remove_node_network().await?)
         };
         if let Err(error) = remove_network.await {
-            progress.report(format!(
-                "The pod network could not be removed completely ({error}); a reboot removes it"
-            ));
+            report(format!("The pod network could not be removed completely ({error}); a reboot removes it"));
         }
         if let Err(error) = node_resolver::restore_resolv_conf() {
             let error = format_args!("{error:#}");

@@ -17,8 +17,8 @@ use crate::networking::floating_addresses::NodeDeparture;
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long systemd waits for the agent after the time of the pods has ended.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Pods get this time before a move of their data even if `shutdown_grace_seconds` is lower.
-const MIN_DATA_RELEASE_GRACE: Duration = Duration::from_secs(30);
+/// Pods get this time before a move of their data or a change of their addresses even if `shutdown_grace_seconds` is lower.
+const MIN_POD_GRACE: Duration = Duration::from_secs(30);
 
 impl NodeAgent {
     /// Stops all pods if the machine shuts down. systemd keeps the network and the file systems until the agent has
@@ -65,12 +65,16 @@ impl NodeAgent {
 
     /// Stops the pods and the node's services. The next agent starts the pods as after a reboot.
     pub async fn release_data(&self) {
-        let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
-        self.hand_over_addresses().await;
-        self.stop_pods(limit.max(MIN_DATA_RELEASE_GRACE)).await;
+        self.stop_pods_gracefully().await;
         self.stop().await;
         self.remove_sandboxes().await;
         tracing::info!("stopped for a move of the data directory");
+    }
+
+    pub(super) async fn stop_pods_gracefully(&self) {
+        let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
+        self.hand_over_addresses().await;
+        self.stop_pods(limit.max(MIN_POD_GRACE)).await;
     }
 
     /// A pod without a sandbox runs its init containers again, which may have filled a volume in memory.

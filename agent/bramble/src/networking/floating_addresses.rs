@@ -2,6 +2,7 @@
 //!
 //! What the node has learnt from the API is saved in the run directory, so the next agent continues without the API.
 
+mod holder_faults;
 mod suitability;
 
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use cluster::raft_status::RaftStatus;
 use floating_address::{AddressError, AddressPlan, AddressStatuses, ElectionConfig, Suitability};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Namespace;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
 use proxy::LoadBalancerAddresses;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
 use serde::{Deserialize, Serialize};
@@ -33,10 +34,6 @@ use suitability::{SuitabilityInputs, follow_node_health};
 /// A handover takes less than a second. After this time, no other node can take the address.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_RETRY_DELAY: Duration = Duration::from_secs(1);
-const ELECTION_FAULT: &str = "floating-addresses";
-const HOLDER_FAULT: &str = "floating-address-holder";
-/// A problem is reported if two checks in this interval find it. A move of an address takes less time.
-const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The state of the floating addresses on this node. It is cheap to clone.
 #[derive(Clone)]
@@ -235,15 +232,14 @@ impl FloatingAddressTask {
                 formerly_held = held;
             }
             let message = format!("this node cannot hold floating addresses ({error:#})");
-            self.faults.record(NodeFault::new(
-                ELECTION_FAULT,
+            self.faults.record(NodeFault::with_log_remedy(
+                ProblemKind::FloatingAddresses,
                 FaultImpact::Warning,
                 message,
-                "other nodes hold them",
             ));
             sleep(ELECTION_RETRY_DELAY).await;
             if self.addresses.plan.borrow().addresses.is_empty() {
-                self.faults.clear(ELECTION_FAULT);
+                self.faults.clear(ProblemKind::FloatingAddresses);
                 let _ = self.addresses.plan.subscribe().wait_for(|plan| !plan.addresses.is_empty()).await;
             }
         }
@@ -259,20 +255,6 @@ impl FloatingAddressTask {
         };
         let Err(error) = run.await;
         error
-    }
-
-    async fn report_problems(&self) {
-        let mut earlier_fault = None;
-        loop {
-            sleep(HOLDER_CHECK_INTERVAL).await;
-            let statuses = self.addresses.statuses.borrow().clone();
-            if !statuses.is_empty() {
-                self.faults.clear(ELECTION_FAULT);
-            }
-            let fault = find_holder_fault(&self.addresses.plan.borrow(), &statuses);
-            let is_repeated = std::mem::replace(&mut earlier_fault, fault.clone()) == fault;
-            self.faults.set(HOLDER_FAULT, fault.filter(|_| is_repeated));
-        }
     }
 
     /// Saves the state for the next agent after each change.
@@ -293,29 +275,4 @@ impl FloatingAddressTask {
             }
         }
     }
-}
-
-/// Returns the first reason why a floating address does not work.
-fn find_holder_fault(plan: &AddressPlan, statuses: &AddressStatuses) -> Option<NodeFault> {
-    const DHCP_REMEDY: &str =
-        "give that machine another address, and keep floating addresses outside the DHCP range of the router";
-    const HOLDER_REMEDY: &str = "switch on the router or all nodes, and make sure that a node in this network is not \
-                                 excluded from load balancers";
-    let (message, remedy) = plan.addresses.keys().find_map(|address| {
-        if plan.members.contains(address) {
-            return Some((format!("a node has the floating address {address} as its own"), DHCP_REMEDY));
-        }
-        let status = statuses.get(address)?;
-        match status.other_machine {
-            Some(mac) => Some((
-                format!("the machine with the MAC address {mac} uses the floating address {address}"),
-                DHCP_REMEDY,
-            )),
-            None => status
-                .holder
-                .is_none()
-                .then(|| (format!("no node holds the floating address {address}"), HOLDER_REMEDY)),
-        }
-    })?;
-    Some(NodeFault::new(HOLDER_FAULT, FaultImpact::Warning, message, remedy))
 }

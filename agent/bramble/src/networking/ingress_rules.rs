@@ -2,15 +2,13 @@
 
 use api_client::WatchProgress;
 use bramble_control_plane::health::fault_registry::FaultRegistry;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use network::IngressFrontends;
 use tokio::sync::watch;
 
 use crate::networking::floating_addresses::FloatingAddresses;
 use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
-
-const INGRESS_RULES_CHECK: &str = "ingress-rules";
 
 /// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
 /// The watch of the settings of `floating_addresses` has to report to `progress`.
@@ -49,10 +47,12 @@ pub async fn keep_ingress_rules_current(
                 "pods can pass policies for the ingress and allow lists for the LAN: {}",
                 sys::format_error_chain(&error)
             );
-            let remedy = "load the kernel module with `modprobe nft_nat`, and restart the agent";
-            NodeFault::new(INGRESS_RULES_CHECK, FaultImpact::Warning, message, remedy)
+            let remedy = Remedy::new()
+                .advise("Use a kernel that has the module nft_nat")
+                .inspect("See what the kernel lacks", "kube-config check");
+            NodeFault::new(ProblemKind::IngressRules, FaultImpact::Warning, message, remedy)
         });
-        faults.set(INGRESS_RULES_CHECK, fault);
+        faults.set(ProblemKind::IngressRules, fault);
         checkpoint.mark_applied();
         let change = tokio::select! {
             change = site_ports.changed() => change,

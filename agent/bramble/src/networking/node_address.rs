@@ -1,6 +1,7 @@
 //! Determines this node's own address and detects when it changes.
 
 mod cable_return;
+mod faults;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -9,13 +10,15 @@ use agent_socket::ProgressReporter;
 use anyhow::{Context, Result};
 use bramble_control_plane::state::node_files::{FixedAddress, NodeMembershipState};
 use cluster::members::ClusterMember;
-use machine_monitor::{FaultImpact, NodeFault};
 use network::MachineAddress;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::config::AgentConfig;
 pub use cable_return::{CableReturnTimer, CableStatus};
+pub use faults::{
+    is_address_in_ranges, missing_address_fault, report_duplicate_address, report_range_overlap,
+};
 
 /// How long addresses must stay unchanged. Renewing a DHCP lease can remove an address and add it again.
 const ADDRESS_SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -222,16 +225,6 @@ impl AddressChoice {
         let stable_sources = sources.filter_map(|source| find_stable_address(addresses, source));
         stable_sources.map(|own| own.address).find(|address| !address.is_loopback())
     }
-}
-
-/// Returns a fault while no interface has the node's address.
-pub fn missing_address_fault(address: IpAddr) -> Option<NodeFault> {
-    (!is_assigned_to_this_machine(address)).then(|| {
-        let message = format!("no interface has this node's address {address}");
-        let remedy = "bring its interface or tunnel up, or set another `address` in /etc/bramble/config.toml \
-                      and restart the agent";
-        NodeFault::new("address", FaultImpact::Pods, message, remedy)
-    })
 }
 
 /// Notifications about changed addresses of this machine.

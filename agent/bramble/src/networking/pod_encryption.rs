@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy, RemedyCommand};
 use network::{EncryptionState, WireGuardKey};
 use serde_json::{Value, json};
 
@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 const REQUIRED_ANNOTATION: &str = "bramble.io/encrypt-pod-traffic";
 /// The public key in base64, as `wg` prints it.
 const PUBLIC_KEY_ANNOTATION: &str = "bramble.io/wireguard-public-key";
-pub const ENCRYPTION_CHECK: &str = "pod-encryption";
 
 /// The part of this node in the encryption.
 #[derive(Debug)]
@@ -70,23 +69,25 @@ impl PodEncryption {
         match state {
             EncryptionState::Off if self.is_required(nodes) || configured_nodes.is_empty() => None,
             EncryptionState::Off => Some(NodeFault::new(
-                ENCRYPTION_CHECK,
+                ProblemKind::PodEncryption,
                 FaultImpact::Warning,
                 format!(
                     "the packets of pods are no longer encrypted, because {configured_nodes} left the cluster"
                 ),
-                "set `encrypt_pod_traffic` in /etc/bramble/config.toml of the other nodes, and restart their agents",
+                Remedy::new().correct_file(
+                    "Set `encrypt_pod_traffic` in /etc/bramble/config.toml, and restart the agent",
+                    "/etc/bramble/config.toml",
+                ),
             )),
             EncryptionState::Failed(error) => Some(NodeFault::new(
-                ENCRYPTION_CHECK,
+                ProblemKind::PodEncryption,
                 FaultImpact::Pods,
                 format!(
                     "packets to the pods of other nodes are dropped, because they cannot be encrypted ({error})"
                 ),
-                format!(
-                    "correct that and restart the agent, or remove `encrypt_pod_traffic` from /etc/bramble/config.toml \
-                     on {configured_nodes}"
-                ),
+                Remedy::new().advise("Correct that, and restart the agent").advise(format!(
+                    "Or remove `encrypt_pod_traffic` from /etc/bramble/config.toml on {configured_nodes}"
+                )),
             )),
             EncryptionState::On(_) => {
                 let lacks_key = |node: &&Arc<Node>| is_node_ready(node) && public_key_of_node(node).is_none();
@@ -95,9 +96,13 @@ impl PodEncryption {
                 names.sort();
                 let message =
                     format!("packets to the pods of {} are dropped for lack of a key", names.join(", "));
-                let remedy = "`kube-config info` there says why; an earlier version needs an upgrade";
-                (!names.is_empty())
-                    .then(|| NodeFault::new(ENCRYPTION_CHECK, FaultImpact::Warning, message, remedy))
+                let remedy = Remedy::new()
+                    .inspect(
+                        "See why the key is missing",
+                        RemedyCommand::new("kube-config info").on_node(names.first()?),
+                    )
+                    .advise("Upgrade a node that has an earlier version");
+                Some(NodeFault::new(ProblemKind::PodEncryption, FaultImpact::Warning, message, remedy))
             }
         }
     }

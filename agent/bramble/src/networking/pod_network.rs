@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use kubelet::PodNetworkError;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use network::{
     ClusterIpNamespace, EncryptionState, ExternalPort, NetworkError, NodeNetwork, PeerNode, TransportProtocol,
 };
@@ -31,15 +31,14 @@ use tokio::sync::{Notify, watch};
 use crate::config::AgentConfig;
 use crate::networking::client_addresses::TunnelNetworks;
 use crate::networking::forwarder_process;
+use crate::networking::node_address::is_address_in_ranges;
 use crate::networking::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
-use crate::networking::pod_encryption::{ENCRYPTION_CHECK, PodEncryption, public_key_of_node};
+use crate::networking::pod_encryption::{PodEncryption, public_key_of_node};
 use crate::networking::start_gate::PodStartGate;
 use crate::networking::unreachable_nodes::MonitoredNode;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
-/// The name of the fault while the network cannot be updated.
-const POD_NETWORK_CHECK: &str = "pod-network";
 /// The UDP port of VXLAN. It is the port of flannel, which firewalls often allow, not the standard port 4789.
 const VXLAN_PORT: u16 = 8472;
 /// The pause after an update, for each node of the cluster. An update can set the routes to all nodes, and is followed by a
@@ -269,7 +268,7 @@ impl PodNetworkController {
             encryption,
             encryption_state: watch::channel(EncryptionState::Off).1,
         };
-        if let Some(ranges) = saved_pod_cidr {
+        if let Some(ranges) = saved_pod_cidr.filter(|_| !is_address_in_ranges(&controller.state)) {
             controller.start_network(ranges, None).await.context("cannot set up the pod network")?;
         }
         Ok((controller, pod_network))
@@ -359,14 +358,15 @@ impl PodNetworkController {
             }
             while let Err(error) = self.update_network(&nodes.state(), &node_api).await {
                 let message = format!("cannot update the pod network ({error:#})");
-                let remedy = "the agent tries again every second; `kube-config check` looks for the cause";
-                faults.record(NodeFault::new(POD_NETWORK_CHECK, FaultImpact::Pods, message, remedy));
+                let remedy =
+                    Remedy::new().inspect("Look for the cause", "kube-config check").inspect_agent_log();
+                faults.record(NodeFault::new(ProblemKind::PodNetwork, FaultImpact::Pods, message, remedy));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            faults.clear(POD_NETWORK_CHECK);
+            faults.clear(ProblemKind::PodNetwork);
             self.encryption.record_configured_nodes(&nodes.state());
             faults.set(
-                ENCRYPTION_CHECK,
+                ProblemKind::PodEncryption,
                 self.encryption.find_fault(&nodes.state(), &self.encryption_state.borrow()),
             );
             self.node_changes.send_replace(());
@@ -379,6 +379,9 @@ impl PodNetworkController {
     }
 
     async fn update_network(&mut self, nodes: &[Arc<Node>], node_api: &ResourceApi<Node>) -> Result<()> {
+        if is_address_in_ranges(&self.state) {
+            return Ok(());
+        }
         let own_name = self.state.member.name.clone();
         let own_node = nodes.iter().find(|n| n.name_any() == own_name);
         let pod_cidrs = own_node.and_then(|n| pod_cidrs_of_node(n));

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use agent_socket::CatchUpReport;
 use bramble_control_plane::health::fault_registry::FaultRegistry;
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The name of the fault while services or DNS do not work.
-const SERVICES_CHECK: &str = "services";
 /// After this time pods start nevertheless. Many pods work without services, and one of them may repair the node.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(30);
 /// Delays before the API is asked again while the cluster has no leader.
@@ -24,7 +22,11 @@ pub struct PodStartGate(watch::Sender<bool>);
 
 /// The fault of a node until its gate opens.
 pub fn starting_fault() -> NodeFault {
-    NodeFault::with_log_remedy(SERVICES_CHECK, FaultImpact::Starting, "services and DNS do not work yet")
+    NodeFault::with_log_remedy(
+        ProblemKind::ServicesBehind,
+        FaultImpact::Starting,
+        "services and DNS do not work yet",
+    )
 }
 
 impl PodStartGate {
@@ -49,7 +51,7 @@ impl PodStartGate {
                 Ok(report) => {
                     let fault = report.describe_parts_behind().map(|parts| parts_behind_fault(&parts));
                     let has_caught_up = fault.is_none();
-                    faults.set(SERVICES_CHECK, fault);
+                    faults.set(ProblemKind::ServicesBehind, fault);
                     self.0.send_replace(true);
                     if has_caught_up {
                         return;
@@ -66,9 +68,8 @@ impl PodStartGate {
 
 fn parts_behind_fault(parts: &str) -> NodeFault {
     let message = format!("pods start although services or DNS may not work ({parts})");
-    let remedy =
-        "`journalctl -u bramble` shows why the part fails, and `kube-config check` looks for the cause";
-    NodeFault::new(SERVICES_CHECK, FaultImpact::Pods, message, remedy)
+    let remedy = Remedy::new().inspect("Look for the cause", "kube-config check").inspect_agent_log();
+    NodeFault::new(ProblemKind::ServicesBehind, FaultImpact::Pods, message, remedy)
 }
 
 #[cfg(test)]

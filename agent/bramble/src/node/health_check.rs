@@ -45,7 +45,7 @@ impl OwnFaults {
         faults.extend_from_slice(&self.registry.subscribe().borrow());
         if let Some(network) = self.pod_network.current_network() {
             faults.extend(missing_address_fault(network.config().node_ip));
-        } else {
+        } else if !faults.iter().any(prevents_pod_network) {
             let message = "the pod network is not up yet";
             faults.push(NodeFault::with_log_remedy(ProblemKind::Starting, FaultImpact::Starting, message));
         }
@@ -120,6 +120,10 @@ fn as_cluster_fault(leader: &str, mut fault: NodeFault) -> Option<NodeFault> {
     (stops_api_or_writes(&fault) || fault.is(ProblemKind::StoreQuota)).then(|| fault.with_remedy(remedy))
 }
 
+fn prevents_pod_network(fault: &NodeFault) -> bool {
+    fault.is(ProblemKind::RangeOverlap) && !fault.is_warning()
+}
+
 fn stops_api_or_writes(fault: &NodeFault) -> bool {
     matches!(fault.impact, FaultImpact::Api | FaultImpact::Writes | FaultImpact::Unknown)
 }
@@ -131,7 +135,7 @@ fn add_new_faults(faults: &mut Vec<NodeFault>, new_faults: Vec<NodeFault>) {
         let is_explained = match ProblemKind::from_reason(&fault.name) {
             Some(ProblemKind::ApiNotReady) => faults.iter().any(stops_api_or_writes),
             Some(ProblemKind::OwnNodeNotReady) => {
-                faults.iter().any(|known| known.is(ProblemKind::NodeDeleted))
+                faults.iter().any(|known| known.is(ProblemKind::NodeDeleted) || prevents_pod_network(known))
             }
             _ => false,
         };

@@ -205,8 +205,8 @@ pub struct JoinResponse {
     pub now: i64,
 }
 
-/// Settings that all nodes of a cluster share. They are fixed when the cluster is created. Only IPv6 ranges can be added
-/// later.
+/// Settings that all nodes of a cluster share. After the creation of the cluster, IPv4 ranges can be replaced and IPv6
+/// ranges added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
     /// The IPv4 range of pod addresses.
@@ -222,7 +222,7 @@ pub struct ClusterSettings {
 
 /// The first two octets of the pod range and the service range. The first pair is the default; the others
 /// replace it where the node's own network has the same addresses.
-const POD_AND_SERVICE_RANGES: [([u8; 2], [u8; 2]); 3] =
+pub(crate) const POD_AND_SERVICE_RANGES: [([u8; 2], [u8; 2]); 3] =
     [([10, 1], [10, 0]), ([10, 97], [10, 96]), ([172, 31], [172, 30])];
 
 /// A node is connected to a network that has the same addresses as pods or services.
@@ -253,6 +253,11 @@ impl ClusterSettings {
     fn from_prefixes(pod_prefix: [u8; 2], service_prefix: [u8; 2], domain: String) -> Self {
         let net = |[a, b]: [u8; 2], prefix| Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), prefix);
         Self { cluster_cidr: net(pod_prefix, 16), service_cidr: net(service_prefix, 24), domain, ipv6: None }
+    }
+
+    /// Compares only the IPv4 ranges, because each node takes added IPv6 ranges from its own configuration.
+    pub fn has_ranges_of(&self, other: &Self) -> bool {
+        (self.cluster_cidr, self.service_cidr) == (other.cluster_cidr, other.service_cidr)
     }
 
     /// The ranges of pod addresses, IPv4 first.

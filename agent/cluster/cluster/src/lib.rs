@@ -18,4 +18,5 @@ pub mod key_sync;
 pub mod members;
 pub mod pki;
 pub mod raft_status;
+pub mod range_change;
 pub mod storage_keys;

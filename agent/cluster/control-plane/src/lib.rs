@@ -43,6 +43,7 @@ use crate::keys::commands;
 use crate::keys::node_tls::NodeTls;
 use crate::leader::transfer::{LeadershipTransfer, REQUEST_DRAIN_TIMEOUT};
 pub use crate::membership::new_cluster::ClusterBootstrap;
+use crate::membership::range_client::RangeClient;
 use crate::options::ControlPlaneOptions;
 use crate::peers::member_client::MemberClient;
 use crate::peers::member_stream::MemberStreamHandlers;
@@ -116,6 +117,10 @@ impl ControlPlane {
             cluster_keys: self.cluster_keys.clone(),
             tls: self.tls.clone(),
         }
+    }
+
+    pub fn range_client(&self) -> RangeClient {
+        RangeClient { client: self.client.clone(), store: self.store.clone(), roster: self.roster.clone() }
     }
 
     /// Executes a command for an administrator on the leader. Returns lines for the user.

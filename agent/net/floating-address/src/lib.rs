@@ -9,6 +9,7 @@
 
 mod address_check;
 mod commands;
+mod duplicate_address;
 mod election;
 mod error;
 mod frames;
@@ -23,6 +24,7 @@ mod runner;
 mod settings;
 
 pub use address_check::{ensure_addresses_are_free, find_reserved_addresses, find_silent_router};
+pub use duplicate_address::defend_node_address;
 pub use error::AddressError;
 pub use frames::MacAddress;
 pub use link::is_wifi_interface;

@@ -103,6 +103,18 @@ impl Netlink {
         })
     }
 
+    /// Returns the MAC addresses of all interfaces of this machine.
+    pub(crate) async fn list_macs(&self) -> Result<Vec<MacAddress>, AddressError> {
+        let links = self.handle.link().get().execute().try_collect::<Vec<_>>().await;
+        let links = links.map_err(AddressError::netlink("list the interfaces of this node"))?;
+        let macs =
+            links.into_iter().flat_map(|link| link.attributes).filter_map(|attribute| match attribute {
+                LinkAttribute::Address(bytes) => bytes.try_into().ok().map(MacAddress),
+                _ => None,
+            });
+        Ok(macs.collect())
+    }
+
     /// Returns `None` for an interface without Ethernet frames, such as that of a VPN.
     async fn read_interface(&self, index: u32) -> Result<Option<EthernetInterface>, AddressError> {
         let link = self.handle.link().get().match_index(index).execute().try_next().await;

@@ -1,4 +1,4 @@
-//! `kube-config cluster-address` and `address-pool`.
+//! `kube-config cluster-address`, `address-pool` and `change-ranges`.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -6,9 +6,12 @@ use std::path::Path;
 use agent_socket::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 use anyhow::Result;
 use clap::Args;
+use cluster::range_change::RangeChange;
+use ipnet::Ipv4Net;
 use serde_json::json;
 
 use crate::agent_request::post_to_agent;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 
@@ -28,6 +31,31 @@ pub struct AddressPoolArgs {
     /// Remove the pool. Load balancers get the addresses of the nodes again.
     #[arg(long, conflicts_with = "ranges")]
     remove: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ChangeRangesArgs {
+    /// The new IPv4 network of pods. Without it, the range changes only if it overlaps a network of this node.
+    #[arg(long, value_name = "CIDR")]
+    cluster_cidr: Option<Ipv4Net>,
+    /// The new IPv4 network of services, like --cluster-cidr.
+    #[arg(long, value_name = "CIDR")]
+    service_cidr: Option<Ipv4Net>,
+}
+
+pub(crate) async fn change_ranges(
+    args: &ChangeRangesArgs,
+    socket: &Path,
+    confirmation: Confirmation,
+) -> Result<()> {
+    let loss = "With other ranges, all pods restart, and pods or Services get other addresses. All objects and volumes are kept.";
+    confirm_destruction(confirmation, loss)?;
+    let ChangeRangesArgs { cluster_cidr, service_cidr } = *args;
+    println!(
+        "{}",
+        post_to_agent(socket, &RangeChange { cluster_cidr, service_cidr, networks: Vec::new() }).await?
+    );
+    Ok(())
 }
 
 pub async fn run_cluster_address(args: &ClusterAddressArgs, socket: &Path, json: bool) -> Result<()> {

@@ -19,7 +19,7 @@ use crate::object::{self, array_at, str_at};
 use crate::status::{Result, Status};
 use crate::storage::ObjectStorage;
 
-const CLUSTER_IP_PREFIX: &str = "/bramble/allocations/clusterips/";
+pub const CLUSTER_IP_PREFIX: &str = "/bramble/allocations/clusterips/";
 const NODE_PORT_PREFIX: &str = "/bramble/allocations/nodeports/";
 /// Cluster IPs are chosen among the first 65,536 addresses of an IPv6 range.
 const MAX_HOST_BITS: u8 = 16;

@@ -2,7 +2,9 @@
 
 pub mod added_ipv6_ranges;
 pub mod addon_updates;
+pub mod failing_webhooks;
 pub mod leadership_watch;
+pub mod renumbering;
 pub mod runtime_watchdog;
 pub mod tasks;
 pub mod transfer;

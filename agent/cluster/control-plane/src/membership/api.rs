@@ -34,6 +34,7 @@ use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::commands;
 use crate::keys::credential_requests::CredentialRequest;
 use crate::keys::serving_certificate::load_certificate_authority;
+use crate::leader::renumbering::{read_stored_settings, store_wanted_ranges};
 use crate::membership::node_name::validate_node_name;
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 use crate::peers::raft_status;
@@ -147,6 +148,8 @@ impl MembershipApi {
             (&Method::POST, "key-command") => {
                 self.execute_key_command(request, subject.as_ref(), status).await
             }
+            (&Method::GET, "ranges") => self.get_ranges(subject.as_ref()),
+            (&Method::POST, "ranges") => self.change_ranges(request, subject.as_ref()).await,
             (&Method::POST, "leave") => self.remove_member(subject.as_ref(), status).await,
             _ => Err((StatusCode::NOT_FOUND, "no such path".into())),
         };
@@ -329,15 +332,29 @@ impl MembershipApi {
         request: Request<Body>,
         subject: Option<&CertificateSubject>,
     ) -> Result<Response<Body>, HttpError> {
-        if !self.authenticate_member(subject)?.vote {
-            let text = "this node was added with --no-vote: run this command on another node";
-            return Err((StatusCode::FORBIDDEN, text.into()));
-        }
+        self.require_member_that_may_vote(subject)?;
         let body = read_request_body(request).await.map_err(|error| invalid_request("request", error))?;
         let request: CredentialRequest =
             serde_json::from_slice(&body).map_err(|error| invalid_request("request", error))?;
         let result = request.issue(&self.inner.keys).await;
         json_response(&result.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}")))?)
+    }
+
+    fn get_ranges(&self, subject: Option<&CertificateSubject>) -> Result<Response<Body>, HttpError> {
+        self.authenticate_member(subject)?;
+        json_response(&read_stored_settings(&*self.inner.kv).map_err(internal_error)?)
+    }
+
+    async fn change_ranges(
+        &self,
+        request: Request<Body>,
+        subject: Option<&CertificateSubject>,
+    ) -> Result<Response<Body>, HttpError> {
+        self.require_member_that_may_vote(subject)?;
+        let body = read_request_body(request).await.map_err(|error| invalid_request("ranges", error))?;
+        let change = serde_json::from_slice(&body).map_err(|error| invalid_request("ranges", error))?;
+        let result = store_wanted_ranges(&*self.inner.kv, &change).await;
+        json_response(&result.map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))?)
     }
 
     /// Executes a command of an administrator.
@@ -458,6 +475,15 @@ impl MembershipApi {
         let member = subject.node_name().and_then(|name| self.inner.roster.find_by_name(name));
         let member = member.filter(|m| m.key == subject.key_fingerprint);
         member.ok_or_else(|| (StatusCode::FORBIDDEN, "this node is not a member of the cluster".into()))
+    }
+
+    /// Such a member has the rights of an administrator, because it may have the key of the CA.
+    fn require_member_that_may_vote(&self, subject: Option<&CertificateSubject>) -> Result<(), HttpError> {
+        if !self.authenticate_member(subject)?.vote {
+            let text = "this node was added with --no-vote: run this command on another node";
+            return Err((StatusCode::FORBIDDEN, text.into()));
+        }
+        Ok(())
     }
 
     fn find_join_secret(&self, token_id: &str) -> Result<String, HttpError> {

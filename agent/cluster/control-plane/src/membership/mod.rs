@@ -4,3 +4,4 @@ pub mod api;
 pub mod member_sync;
 pub mod new_cluster;
 pub mod node_name;
+pub mod range_client;

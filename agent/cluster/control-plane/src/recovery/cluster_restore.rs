@@ -83,9 +83,10 @@ pub fn install_backup(
     let state = NodeMembershipState {
         cluster_id,
         member,
+        // The backup can be older than a change of the ranges.
+        pod_cidr: node.pod_cidr.filter(|pod_cidr| settings.cluster_cidr.contains(pod_cidr)),
         settings,
         members,
-        pod_cidr: node.pod_cidr,
         ipv6_pod_cidr: None,
         first: true,
         incarnation,

@@ -33,8 +33,10 @@ const REPETITION_TICKS: u32 = 4;
 const ANNOUNCEMENT_INTERVAL_TICKS: u32 = 150;
 /// An address that a machine outside the cluster uses is probed again after this many ticks.
 const OTHER_MACHINE_TICKS: u32 = 25;
-/// A conflict is reported for this many ticks. It covers the time until the next probe or announcement is answered.
-const CONFLICT_REPORT_TICKS: u32 = 2 * ANNOUNCEMENT_INTERVAL_TICKS;
+/// The holder probes its address after this many ticks, because Linux does not answer an announcement of its own address.
+const PROBE_INTERVAL_TICKS: u32 = 50;
+/// A conflict is reported for this many ticks, so that it outlasts some lost probes.
+const CONFLICT_REPORT_TICKS: u32 = 4 * PROBE_INTERVAL_TICKS;
 /// Limits the memory for senders that are not nodes.
 const MAX_REPORTS: usize = 256;
 
@@ -142,6 +144,9 @@ impl Candidacy {
             }
             CandidacyPhase::Holding(ticks) => {
                 actions.must_ask_through_router |= ticks == SUSPICION_TICKS;
+                if ticks.is_multiple_of(PROBE_INTERVAL_TICKS) {
+                    actions.probe.push(self.address);
+                }
                 if self.remaining_announcements > 0 || ticks.is_multiple_of(ANNOUNCEMENT_INTERVAL_TICKS) {
                     self.remaining_announcements = self.remaining_announcements.saturating_sub(1);
                     actions.announce.push(self.address);

@@ -107,8 +107,10 @@ fn describe_networks(
     let ranges = match ranges {
         Ok(ranges) => ranges,
         Err(overlap) => {
-            let remedy = "set cluster_cidr and service_cidr in /etc/bramble/config.toml on the first node, and \
-                          create the cluster again";
+            let remedy = match cluster {
+                Some(_) => "run `kube-config change-ranges`, which restarts all pods, or change that network",
+                None => "set cluster_cidr and service_cidr in /etc/bramble/config.toml",
+            };
             return CheckResult::problem(NAME, overlap.to_string(), remedy);
         }
     };

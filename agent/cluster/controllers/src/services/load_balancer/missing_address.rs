@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Service;
 use kube_core::ResourceExt;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 
 use super::address_pool::find_pool_refusal;
 use super::{
@@ -16,59 +16,53 @@ pub(super) fn find_address_fault(service: &Service, cx: &ReconcileContext<'_>) -
     if !uses_default_load_balancer(service) || !load_balancer_ingress(service).is_empty() {
         return None;
     }
-    let fault = ObjectFault::new(
-        "Service",
-        &service.namespace().unwrap_or_default(),
-        &service.name_any(),
-        "NoAddress",
-    );
-    let edit = fault.kubectl_command("edit", "service");
+    let (namespace, name) = (service.namespace().unwrap_or_default(), service.name_any());
+    let correct_service = |text| Remedy::new().correct_object(text, "Service", &namespace, &name);
+    let create_pool = RemedyCommand::new("kube-config address-pool").input(OwnerInput::FreeAddressRange);
     let mut detail = String::new();
-    let (cause, next_step) = if !cx.config.load_balancer {
+    let (cause, remedy) = if !cx.config.load_balancer {
         (
-            "Bramble's load balancer is turned off, and no other one has assigned an address".to_owned(),
-            "Repair your own load balancer. To use Bramble's, set `loadBalancer: true` with `kubectl edit \
-             clustersettings`. On each node, remove any `load_balancer = false` from /etc/bramble/config.toml, and run \
-             `systemctl restart bramble`."
-                .to_owned(),
+            "Bramble's load balancer is turned off, and no other one has assigned an address",
+            Remedy::new()
+                .advise("Repair your own load balancer")
+                .correct_object("To use Bramble's load balancer, set `loadBalancer: true`", "ClusterSettings", "", "cluster")
+                .advise("Then remove any `load_balancer = false` from /etc/bramble/config.toml of each node, and restart the agents"),
         )
     } else if let Some(message) = find_pool_refusal(service) {
         message.clone_into(&mut detail);
         (
-            "the address that it asks for is not in the address pool, or belongs to another Service"
-                .to_owned(),
-            format!(
-                "`kube-config address-pool` shows the pool. Ask for a free address of it, or for none: `{edit}`."
-            ),
+            "the address that it asks for is not in the address pool, or belongs to another Service",
+            Remedy::new()
+                .inspect("Show the pool", "kube-config address-pool")
+                .followed_by(correct_service("Ask for a free address of the pool, or for no address")),
         )
     } else if requests_other_address(service, cx) {
         detail = format!("the requested address is {:?}", requested_address(service).unwrap_or_default());
         (
-            "it asks for an address that no node has, and no address pool provides it".to_owned(),
-            format!(
-                "Create a pool with that address: `kube-config address-pool FIRST-LAST`. Or remove `loadBalancerIP` or the \
-                 annotation with the address: `{edit}`."
-            ),
+            "it asks for an address that no node has, and no address pool provides it",
+            correct_service("Correct or remove `loadBalancerIP` or the annotation with the address")
+                .run("Or create a pool with that address", create_pool),
         )
     } else if let Some(message) = ports_error_message(service) {
         // The message is safe to show, because this controller has built it only from port numbers and names.
         (
-            message.to_owned(),
-            format!(
-                "Choose another port with `{edit}`, or give load balancers addresses of their own: \
-                 `kube-config address-pool FIRST-LAST`."
-            ),
+            message,
+            correct_service("Choose another port")
+                .run("Or give load balancers addresses of their own", create_pool),
         )
     } else if is_policy_local(service) && !endpoints::find_backends(service, cx).iter().any(|pod| pod.ready) {
         // The application is stopped, or its pods have a problem of their own.
         return None;
     } else {
         (
-            "no node that could serve it is ready, has its IP version, and accepts load balancers".to_owned(),
-            "`kubectl get nodes -o wide -L node.kubernetes.io/exclude-from-external-load-balancers` shows the nodes."
-                .to_owned(),
+            "no node that could serve it is ready, has its IP version, and accepts load balancers",
+            Remedy::new().inspect(
+                "Show the nodes",
+                "kubectl get nodes -o wide -L node.kubernetes.io/exclude-from-external-load-balancers",
+            ),
         )
     };
-    let explanation = format!("The load balancer {} has no address: {cause}.", fault.name);
-    Some(ObjectFault { explanation, next_step, detail, ..fault })
+    let fault = ObjectFault::new(ProblemKind::NoAddress, "Service", &namespace, &name);
+    let explanation = format!("The load balancer {name} has no address: {cause}.");
+    Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
 }
