@@ -11,7 +11,7 @@ use crate::network::client_addresses::lan_address;
 
 /// A DNS server. Its arguments are its address, its port, and the address that all names have. They also have a TXT record
 /// that is too long for UDP.
-const DNS_SERVER: &str = r"
+pub const DNS_SERVER: &str = r"
 import socket, socketserver, sys
 
 listen_address, answer_address = (sys.argv[1], int(sys.argv[2])), sys.argv[3]
@@ -135,7 +135,7 @@ fn pods_and_nodes_resolve_names() {
 }
 
 /// Returns the server's address, which is the one in `upstream_dns`.
-fn start_upstream_server(cluster: &TestCluster) -> String {
+pub fn start_upstream_server(cluster: &TestCluster) -> String {
     let path = cluster.working_dir_on_host(1).join("dns_server.py");
     let server = format!("python3 {} 0.0.0.0 53 192.0.2.1", path.display());
     cluster.run("lan", &format!("setsid timeout 900 {server} >/dev/null 2>&1 &"));

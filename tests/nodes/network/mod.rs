@@ -4,7 +4,7 @@ mod caught_up;
 mod client_addresses;
 mod connect_redirect;
 mod dnat;
-mod dns;
+pub mod dns;
 mod dual_stack;
 mod floating_addresses;
 mod forwarder;

@@ -1,6 +1,7 @@
 //! Client for servers outside this process: webhooks and aggregated API servers. Finds and verifies them, and
 //! limits the time and size of a call.
 
+mod health;
 mod service_resolver;
 mod tls;
 
@@ -105,6 +106,7 @@ pub(crate) struct Endpoint {
 /// Calls webhooks.
 pub(crate) struct WebhookClient {
     tls_configs: TlsClientConfigs,
+    failed_calls: health::FailedCalls,
     /// The size limit of requests to this API. It also limits the responses of webhooks, which contain
     /// objects.
     max_body_bytes: usize,
@@ -112,7 +114,11 @@ pub(crate) struct WebhookClient {
 
 impl WebhookClient {
     pub fn new(max_body_bytes: usize) -> Self {
-        Self { tls_configs: TlsClientConfigs::default(), max_body_bytes }
+        Self {
+            tls_configs: TlsClientConfigs::default(),
+            failed_calls: health::FailedCalls::default(),
+            max_body_bytes,
+        }
     }
 
     /// Posts a JSON request to the server in a webhook's `clientConfig`, and returns its JSON response.
@@ -125,10 +131,7 @@ impl WebhookClient {
         body: &Value,
         timeout: Duration,
     ) -> Result<Value, OutboundError> {
-        let mut url = match client_config["url"].as_str() {
-            Some(url) => url.to_owned(),
-            None => service_url(&client_config["service"]),
-        };
+        let mut url = webhook_url(client_config);
         url.extend((!query.is_empty()).then(|| format!("?{query}")));
         let call = async {
             let endpoint = resolve_endpoint(services, client_config, &url).await?;
@@ -138,6 +141,7 @@ impl WebhookClient {
         };
         let result =
             tokio::time::timeout(timeout, call).await.unwrap_or(Err(OutboundError::DeadlineExceeded));
+        self.failed_calls.record(client_config, result.as_ref().err());
         result.map_err(|source| OutboundError::Post { url, source: Box::new(source) })
     }
 }
@@ -181,6 +185,10 @@ async fn resolve_endpoint(
     let tls_server_name = ServerName::try_from(host)?;
     let authority = uri.authority().map_or_else(String::new, ToString::to_string);
     Ok(Endpoint { authority, path, tls_server_name, addresses })
+}
+
+fn webhook_url(client_config: &Value) -> String {
+    client_config["url"].as_str().map_or_else(|| service_url(&client_config["service"]), str::to_owned)
 }
 
 /// Returns the URL of a service. The server's certificate must be valid for its host.

@@ -10,6 +10,7 @@ use runtime::LibcontainerRuntime;
 use crate::agent::NodeAgent;
 use crate::agent::{admin_socket, data_gate};
 use crate::config::AgentConfig;
+use crate::outcomes::restarts::AgentRun;
 use crate::process;
 use crate::process::preconditions::{InstanceLock, create_private_directory, require_root};
 
@@ -39,6 +40,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
         }
     };
     create_private_directory(&config.data_dir)?;
+    let run = AgentRun::record_start(&config.data_dir).await;
     let runtime = LibcontainerRuntime::open(config.runtime_config())
         .await
         .context("cannot start the container runtime")?;
@@ -60,6 +62,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
     }
     // Without the socket, `kube-config` reports that no agent runs.
     let _ = std::fs::remove_file(&path);
+    run.record_stop().await;
     if is_data_moving {
         tokio::select! {
             () = agent.release_data() => {}

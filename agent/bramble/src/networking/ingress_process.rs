@@ -108,6 +108,7 @@ async fn serve_ingresses(text: &str) -> Result<()> {
         reserved_ports: settings.reserved_ports,
         trusted_proxies: settings.ingress.trusted_proxies,
         control_socket: settings.control_socket,
+        failing_sites_file: settings.data_dir.join("failing-sites.json"),
         description: describe_process(text).context("cannot read /proc/self/exe")?,
     };
     let stop = async {

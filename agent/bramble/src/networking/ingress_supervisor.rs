@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -15,7 +16,9 @@ use futures::StreamExt;
 use ingress::RunningIngressProxy;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Service;
+use machine_monitor::{ObjectFaultRegistry, ProblemKind, scale_problem_delay};
 use network_policy::SitePorts;
+use prometheus_text::Counter;
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, is_ingress_service};
 use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -29,6 +32,7 @@ use crate::networking::ingress_process::{
 };
 
 const SSH_PORT: u16 = 22;
+const FAULT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a replaced process may still connect to pods, for the requests that it has accepted.
 const HANDOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -51,6 +55,8 @@ pub struct IngressSupervisor {
     /// The Service of the ingress, whose node ports also lead to sites.
     own_service: ObjectStore<Service>,
     site_ports: watch::Sender<SitePorts>,
+    /// How often the process has ended or failed to start although it was needed.
+    pub crashes: Arc<Counter>,
 }
 
 impl IngressSupervisor {
@@ -72,6 +78,7 @@ impl IngressSupervisor {
             is_serving: watch::Sender::new(None),
             had_older_process: watch::Sender::new(None),
             own_service: ObjectStore::default(),
+            crashes: Arc::default(),
             site_ports: watch::Sender::new(SitePorts { http, https, served: [http, https].into() }),
         }
     }
@@ -92,6 +99,24 @@ impl IngressSupervisor {
             () = self.keep_ports_published(demand.clone()) => {}
             () = self.follow_demand(demand) => {}
             () = self.pass_on_unreachable_networks(unreachable_networks) => {}
+        }
+    }
+
+    /// Passes the faults that the process sees on to the registry, until the future is dropped.
+    pub async fn report_faults(self, registry: ObjectFaultRegistry) {
+        let kinds = [ProblemKind::RequestsFail, ProblemKind::PortUnavailable];
+        let reporter = registry.add_reporter(Duration::ZERO).judging(&kinds);
+        loop {
+            sleep(scale_problem_delay(FAULT_POLL_INTERVAL)).await;
+            if *self.is_serving.borrow() == Some(false) {
+                reporter.set([]);
+                continue;
+            }
+            match ingress::fetch_ingress_faults(&self.settings.control_socket).await {
+                Ok(faults) => reporter.set(faults),
+                // The last faults stay until a process answers.
+                Err(error) => tracing::debug!(%error, "cannot ask ingress process for faults"),
+            }
         }
     }
 
@@ -192,6 +217,7 @@ impl IngressSupervisor {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     tracing::warn!(error = format_args!("{error:#}"), "cannot serve ingresses yet");
+                    self.crashes.increment();
                     backoff.wait().await;
                 }
             }
@@ -211,7 +237,7 @@ impl IngressSupervisor {
         };
         self.is_serving.send_replace(Some(true));
         tokio::select! {
-            () = process.wait_until_finished() => {}
+            () = process.wait_until_finished() => self.crashes.increment(),
             _ = demand.wait_for(|ports| is_process_needed(ports) == Some(false)) => {}
         }
         Ok(())

@@ -75,7 +75,7 @@ impl PodPathProber {
     }
 
     /// Returns a result for each IP version that both nodes use. An error is one of this node.
-    async fn probe_node(&self, node: &str) -> Result<Vec<PodPathResult>> {
+    pub async fn probe_node(&self, node: &str) -> Result<Vec<PodPathResult>> {
         let network = self.current_network()?;
         if let EncryptionState::Failed(error) = &*network.encryption_state().borrow() {
             bail!("it cannot encrypt packets ({error})");

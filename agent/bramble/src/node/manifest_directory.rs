@@ -2,15 +2,16 @@
 //! are applied in the same way, each as the manifest of a Secret.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fs::{DirBuilder, Metadata};
+use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api_client::ApiClient;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
+use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind};
 use manifests::{
     FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions, static_chart_manifest,
 };
@@ -33,6 +34,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// From this pause on, a failure is more than the start or the election of a leader.
 const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// An object can need a definition that a chart in the same directory installs first.
+const FAULT_DELAY: Duration = Duration::from_secs(90);
 
 /// Applies the manifests of one directory.
 pub struct ManifestDirectory {
@@ -99,7 +102,9 @@ struct DirectoryContent {
 }
 
 impl ManifestDirectory {
-    pub async fn run(self) {
+    pub async fn run(self, faults: ObjectFaultRegistry) {
+        let reporter = faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::InvalidManifest]);
+        let directory_reporter = faults.add_reporter(FAULT_DELAY);
         let directory = self.path.display();
         let path = self.path.clone();
         if let Err(error) = sys::run_blocking(move || create_directory(&path)).await {
@@ -116,9 +121,19 @@ impl ManifestDirectory {
         loop {
             let retry_delay = backoff.next_delay();
             let result = self.synchronize(&mut watch, &mut known_identity, &mut pending_deletions).await;
+            // Other errors come from the API, and are no mistake in the directory.
+            let read_error = result.as_ref().err().and_then(|error| error.downcast_ref::<io::Error>());
+            directory_reporter.set(
+                read_error.map(|error| {
+                    ObjectFault::of_manifest_file(&self.node_name, &self.path, &error.to_string())
+                }),
+            );
             let needs_retry = match result {
                 Ok(problems) => {
                     let needs_retry = problems.iter().any(|problem| problem.is_temporary);
+                    reporter.set(problems.iter().map(|ManifestProblem { file, message, .. }| {
+                        ObjectFault::of_manifest_file(&self.node_name, &self.path.join(file), message)
+                    }));
                     report_problems(&events, history.add(problems)).await;
                     needs_retry
                 }
@@ -206,7 +221,7 @@ impl ProblemHistory {
 
 /// Only root can read the directory, since manifests contain Secrets.
 fn create_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+    sys::create_private_directory(path)
 }
 
 /// Reads all manifests, sorted by path. Follows links, and reads each directory once.

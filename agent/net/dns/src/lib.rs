@@ -29,6 +29,7 @@ mod resolver;
 mod response_cache;
 mod server;
 mod upstream_forwarder;
+mod upstream_health;
 mod wire;
 mod zone;
 mod zone_sync;
@@ -37,6 +38,8 @@ pub use corefile::{CorefileProblem, find_corefile_problems};
 pub use custom_names::{CustomNameError, CustomNames};
 pub use metrics::DnsMetrics;
 pub use server::{DnsServer, DnsSockets};
+pub use upstream_forwarder::probe_upstream_servers;
+pub use upstream_health::UpstreamHealth;
 
 use std::{io, net::SocketAddr, sync::Arc};
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use hickory_proto::{op::ResponseCode, rr::RecordType};
 use prometheus_text::{Counter, Histogram, LabeledCounters, MetricDescriptor, MetricsText, format_labels};
 
+use crate::upstream_health::UpstreamHealth;
+
 /// Upper bounds in seconds, the same as CoreDNS's.
 const DURATION_BUCKETS: [f64; 16] = [
     0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048,
@@ -28,6 +30,7 @@ pub struct DnsMetrics {
     response_duration: Histogram,
     pub(crate) cache_hits: Counter,
     pub(crate) cache_misses: Counter,
+    pub upstream: UpstreamHealth,
 }
 
 impl Default for DnsMetrics {
@@ -39,6 +42,7 @@ impl Default for DnsMetrics {
             response_duration: Histogram::new(&DURATION_BUCKETS),
             cache_hits: Counter::default(),
             cache_misses: Counter::default(),
+            upstream: UpstreamHealth::default(),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{
 
 use futures::{
     FutureExt, StreamExt,
-    future::{LocalBoxFuture, Shared, select_ok},
+    future::{LocalBoxFuture, Shared, join_all, select_ok},
     stream::FuturesUnordered,
 };
 use hickory_proto::op::ResponseCode;
@@ -108,6 +108,7 @@ impl UpstreamForwarder {
         if let Some(response) = self.cached_response(&key) {
             return Ok(response);
         }
+        let is_stub_domain = stub_servers.is_some();
         let pending_lookup = self.pending_lookups.borrow().get(&key).cloned();
         let lookup = pending_lookup.unwrap_or_else(|| {
             self.metrics.cache_misses.increment();
@@ -124,6 +125,9 @@ impl UpstreamForwarder {
         let is_pending = self.pending_lookups.borrow().get(&key).is_some_and(|other| other.ptr_eq(&lookup));
         if is_pending {
             self.pending_lookups.borrow_mut().remove(&key);
+            if !is_stub_domain && result.as_deref().ok().is_none_or(is_error_response) {
+                self.metrics.upstream.record_failure(query);
+            }
             if let Ok(response) = &result {
                 self.cache.borrow_mut().insert(key, response.clone(), Instant::now());
             }
@@ -221,6 +225,18 @@ impl ServerSelector {
         }
         error_response.map(|response| Rc::new(response.into_relayed())).ok_or(ForwardError::NoResponse)
     }
+}
+
+/// Returns whether one of the servers resolves names outside the cluster.
+pub async fn probe_upstream_servers(servers: &[SocketAddr], metrics: &DnsMetrics) -> bool {
+    let queries = metrics.upstream.probe_queries();
+    let mut probes = Vec::new();
+    for query in &queries {
+        probes.extend(
+            servers.iter().map(|server| timeout(SERVER_TIMEOUT, query_server_once(*server, query, false))),
+        );
+    }
+    join_all(probes).await.iter().flatten().flatten().any(|response| !is_error_response(response))
 }
 
 fn is_error_response(response: &EncodedResponse) -> bool {

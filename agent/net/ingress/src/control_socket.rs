@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use api_client::WatchProgress;
 use ipnet::IpNet;
+use machine_monitor::ObjectFault;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -34,6 +35,8 @@ pub(crate) enum ControlCommand {
     CatchUp(u64),
     /// Use endpoints in these networks last, because their nodes do not answer. Replaces the earlier networks.
     Avoid(BTreeSet<IpNet>),
+    /// Answer with the faults of sites in JSON.
+    ListFaults,
 }
 
 impl ControlCommand {
@@ -41,6 +44,7 @@ impl ControlCommand {
         match self {
             Self::Describe => "describe\n".to_owned(),
             Self::HandOver => "hand-over\n".to_owned(),
+            Self::ListFaults => "list-faults\n".to_owned(),
             Self::Stop => "stop\n".to_owned(),
             Self::CatchUp(revision) => format!("catch-up {revision}\n"),
             Self::Avoid(networks) => {
@@ -55,6 +59,7 @@ impl ControlCommand {
         match words.next()? {
             "describe" => Some(Self::Describe),
             "hand-over" => Some(Self::HandOver),
+            "list-faults" => Some(Self::ListFaults),
             "stop" => Some(Self::Stop),
             "catch-up" => words.next()?.parse().ok().map(Self::CatchUp),
             "avoid" => words.map(|word| word.parse().ok()).collect::<Option<_>>().map(Self::Avoid),
@@ -150,6 +155,14 @@ pub async fn stop_ingress_proxy(control_socket: &Path) -> io::Result<()> {
 /// Tells the process that owns a control socket the addresses and pod networks of the nodes that do not answer.
 pub async fn send_unreachable_networks(control_socket: &Path, networks: BTreeSet<IpNet>) -> io::Result<()> {
     send_command(control_socket, ControlCommand::Avoid(networks)).await.map(drop)
+}
+
+/// Asks the process that owns a control socket for the sites whose requests fail, or whose ports are occupied.
+pub async fn fetch_ingress_faults(control_socket: &Path) -> io::Result<Vec<ObjectFault>> {
+    let mut stream = send_command(control_socket, ControlCommand::ListFaults).await?;
+    let mut json = Vec::new();
+    timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut json)).await??;
+    Ok(serde_json::from_slice(&json)?)
 }
 
 /// Waits until the process that owns a control socket serves all objects up to `revision`. Returns the revision that the

@@ -59,6 +59,8 @@ pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts, faul
     let (events, event_writer) = EventRecorder::new(client.clone());
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (objects, mut changes) = RouteObjectWatch::start(&client, TraefikKind::ALL);
+    let objects = std::sync::Arc::new(objects);
+    let _unserved_sites = site_faults::report_unserved_sites(&faults, objects.clone());
     let mut reporter = ProblemReporter { events, schedule: ProblemSchedule::default() };
     while changes.next().await.is_some() {
         let Some(routes) = objects.current_objects() else { continue };

@@ -17,6 +17,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::Resource;
 use kube_core::params::ListParams;
+use machine_monitor::{ObjectFault, ProblemKind};
 use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -29,6 +30,7 @@ use crate::auth::password_cache::PasswordCache;
 use crate::control_socket::{
     ControlCommand, ControlServer, report_when_applied, send_sockets, take_over_sockets,
 };
+use crate::ingress_controller::site_faults::new_fault;
 use crate::ingress_service::ipv4_pod_gateway;
 use crate::limits::request_limiter::RequestLimiter;
 use crate::routing::service_endpoints::ServiceIndex;
@@ -40,6 +42,7 @@ use crate::serving::forwarded_headers::TrustedProxies;
 use crate::serving::host_resolver::HostResolver;
 use crate::serving::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS, PortListeners};
 use crate::serving::request_handler::RequestHandler;
+use crate::serving::request_handler::site_outcomes::SiteOutcomes;
 use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
 use crate::translate::routing_builder::{IngressPorts, RoutingBuilder};
@@ -80,6 +83,7 @@ pub struct IngressProxyConfig {
     /// Proxies whose headers about the client are believed.
     pub trusted_proxies: Vec<IpNet>,
     pub control_socket: PathBuf,
+    pub failing_sites_file: PathBuf,
     /// Identifies the program and its settings, see [`RunningIngressProxy`](crate::RunningIngressProxy).
     pub description: String,
 }
@@ -114,7 +118,7 @@ pub async fn run_ingress_proxy(
     let _idle_task =
         AbortOnDropHandle::new(tokio::spawn(async move { idle_connections.close_idle_connections().await }));
     let selector = Arc::new(EndpointSelector::default());
-    let handler = RequestHandler {
+    let handler = Arc::new(RequestHandler {
         table,
         ports: config.ports,
         trusted_proxies: TrustedProxies::default(),
@@ -124,7 +128,8 @@ pub async fn run_ingress_proxy(
         limiter: RequestLimiter::default(),
         passwords: PasswordCache::new(),
         upgraded_connections: TaskTracker::new(),
-    };
+        outcomes: SiteOutcomes::load(config.failing_sites_file.clone()),
+    });
     let connection_limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS);
     let mut updater = TableUpdater {
         objects: NodeObjectWatch::start(&client, &config.node_name),
@@ -136,11 +141,13 @@ pub async fn run_ingress_proxy(
         is_table_outdated: true,
         has_pending_lists: false,
         has_unread_objects: false,
-        listeners: PortListeners::new(Arc::new(handler), default_certificate, connection_limiter),
+        listeners: PortListeners::new(handler.clone(), default_certificate, connection_limiter),
         events,
         config,
         progress: progress.clone(),
         reported_ports: BTreeSet::new(),
+        occupied_ports: Vec::new(),
+        handler,
     };
     let mut stop = pin!(stop);
     tokio::select! {
@@ -152,6 +159,7 @@ pub async fn run_ingress_proxy(
     let control_task = AbortOnDropHandle::new(tokio::spawn(async move {
         while command_sender.send(control.next_command().await).await.is_ok() {}
     }));
+    let judge_task = AbortOnDropHandle::new(tokio::spawn(updater.handler.clone().judge_sites()));
     let mut retry_at = updater.update_ports();
     let (mut is_replaced, mut max_finish_time) = (false, MAX_FINISH_TIME);
     is_ready();
@@ -178,7 +186,7 @@ pub async fn run_ingress_proxy(
         retry_at = updater.update_ports();
         checkpoint.mark_applied();
     }
-    drop(control_task);
+    drop((control_task, judge_task));
     if !is_replaced {
         // Nothing remains of a node that has left its cluster.
         let _ = std::fs::remove_file(&updater.config.control_socket);
@@ -245,6 +253,9 @@ struct TableUpdater {
     progress: WatchProgress,
     /// The ports and objects for which an event says that the port is not served.
     reported_ports: BTreeSet<(u16, String)>,
+    /// The ports at which a program of the node listens.
+    occupied_ports: Vec<u16>,
+    handler: Arc<RequestHandler>,
 }
 
 impl TableUpdater {
@@ -341,10 +352,12 @@ impl TableUpdater {
         let failures = self.listeners.set_ports(&ports);
         let mut unavailable: BTreeMap<u16, String> =
             claims.into_iter().filter(|(port, _)| table.ports.contains_key(port)).collect();
+        self.occupied_ports.clear();
         let has_failures = !failures.is_empty();
         unavailable.extend(failures.into_iter().map(|(port, error)| {
             let reason = match error.kind() {
                 io::ErrorKind::AddrInUse => {
+                    self.occupied_ports.push(port);
                     format!("another program (`ss -ltnp 'sport = :{port}'` on the node shows which one)")
                 }
                 _ => error.to_string(),
@@ -384,6 +397,19 @@ impl TableUpdater {
         self.reported_ports = reports;
     }
 
+    fn list_faults(&self) -> Vec<ObjectFault> {
+        let mut faults =
+            self.handler.outcomes.list_faults(&self.table.borrow(), &self.objects.services.state());
+        for &port in &self.occupied_ports {
+            let Some(routes) = self.objects.current_routes() else { break };
+            faults.extend(objects_on_port(&routes, port, self.config.ports).iter().map(|object| {
+                new_fault(object, ProblemKind::PortUnavailable)
+                    .with_occupied_port(&self.config.node_name, port)
+            }));
+        }
+        faults
+    }
+
     /// Stops following the objects.
     fn into_listeners(self) -> PortListeners {
         self.listeners
@@ -411,6 +437,11 @@ impl TableUpdater {
                 true
             }
             ControlCommand::Stop => true,
+            ControlCommand::ListFaults => {
+                let json = serde_json::to_vec(&self.list_faults()).unwrap_or_default();
+                tokio::spawn(async move { stream.write_all(&json).await });
+                false
+            }
             ControlCommand::Avoid(networks) => {
                 self.selector.set_unreachable_networks(networks);
                 false

@@ -15,8 +15,8 @@
 //! [`run_ingress_controller`] runs on the leader. It writes the status of the objects, events about mistakes, and the
 //! Service that leads to the proxies. It reports the faults of sites for the status page.
 //!
-//! Both are ordinary Kubernetes clients. They continue with the last known objects while the API is unavailable, and
-//! store nothing on disk.
+//! Both are ordinary Kubernetes clients. They continue with the last known objects while the API is unavailable. Only
+//! the list of sites whose requests fail is stored on disk.
 
 mod auth;
 mod control_socket;
@@ -37,7 +37,8 @@ mod translate;
 mod watches;
 
 pub use control_socket::{
-    RunningIngressProxy, send_unreachable_networks, stop_ingress_proxy, wait_until_ingress_applied,
+    RunningIngressProxy, fetch_ingress_faults, send_unreachable_networks, stop_ingress_proxy,
+    wait_until_ingress_applied,
 };
 pub use default_classes::create_ingress_class;
 pub use ingress_controller::run_ingress_controller;

@@ -43,7 +43,7 @@ pub(crate) async fn run_sync_loop(
     tasks.spawn(event_writer);
     let local_targets = Sender::new(Vec::new());
     tasks.spawn(report_target_ports(local_targets.subscribe(), config.faults.clone()));
-    let mut reporter = BindFailureReporter::new(events, &config.node_name);
+    let mut reporter = BindFailureReporter::new(events, &config.node_name, &config.faults);
     let mut sync = ServiceSync::new(&config);
     loop {
         tokio::select! {
@@ -59,7 +59,10 @@ pub(crate) async fn run_sync_loop(
             // No routes exist without external addresses, and a failed attempt already has a scheduled retry.
             () = wait_for_update(&mut config.route_removals) => sync.must_set_routes |= !sync.routed_frontends.is_empty(),
             () = reporter.wait_for_retry() => {}
-            () = sync.forwarder.wait_until_ended() => tracing::warn!("the forwarder has ended, starting it again"),
+            () = sync.forwarder.wait_until_ended() => {
+                config.metrics.forwarder_crashes.increment();
+                tracing::warn!("the forwarder has ended, starting it again");
+            }
             Some(request) = report_requests.recv() => {
                 // The other side may no longer wait.
                 let _ = request.send(sync.report().await);

@@ -58,7 +58,7 @@ pub fn register_storage(storage: Arc<dyn ReclaimableStorage>) -> StorageRegistra
 
 /// Work that deletes data is spawned on the returned runtime. Callers can be threads with the lowest priority, which
 /// must not hold locks for which an eviction waits.
-fn registered_storage() -> Option<(Arc<dyn ReclaimableStorage>, Handle)> {
+pub(crate) fn registered_storage() -> Option<(Arc<dyn ReclaimableStorage>, Handle)> {
     REGISTERED_STORAGE.lock().clone()
 }
 

@@ -47,7 +47,7 @@ pub use metrics::workload_usage::{PodCgroupUsage, WorkloadName};
 pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
-pub use node::status::NodeRegistration;
+pub use node::status::{NodeRegistration, SelfTestFailure};
 pub use pod::logs::LogDirectories;
 pub use pod::recovery::remove_all_containers;
 pub use pod::security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
@@ -77,6 +77,8 @@ pub struct KubeletConfig {
     pub secondary_address: watch::Receiver<Option<IpAddr>>,
     /// The directory of files that define static pods. `None` means that there are none.
     pub static_pod_path: Option<PathBuf>,
+    /// Gets the files of static pods that cannot be used.
+    pub object_faults: machine_monitor::ObjectFaultRegistry,
     /// Holds a directory `pods/<uid>` with the volumes and files of each pod.
     pub state_dir: PathBuf,
     /// Has the sockets of plugins, the mounts of volumes, and seccomp profiles. Manifests expect upstream's path.
@@ -152,6 +154,7 @@ impl Default for KubeletConfig {
             addresses: Vec::new(),
             secondary_address: watch::channel(None).1,
             static_pod_path: None,
+            object_faults: machine_monitor::ObjectFaultRegistry::default(),
             state_dir: PathBuf::from("/var/lib/bramble"),
             kubelet_dir: PathBuf::from(DEFAULT_KUBELET_DIR),
             devices: DeviceSettings::default(),
@@ -219,6 +222,7 @@ fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
 pub struct Kubelet {
     pub(crate) node: Arc<node::local_node::LocalNode>,
     readiness: watch::Sender<Result<(), ErrorMessage>>,
+    self_test_failure: watch::Sender<Option<SelfTestFailure>>,
     /// Outlives [`Kubelet::run`], which is repeated after a failure.
     registration: watch::Sender<NodeRegistration>,
 }
@@ -233,7 +237,12 @@ impl Kubelet {
     ) -> Arc<Kubelet> {
         let node = Arc::new(node::local_node::LocalNode::new(config, client, runtime, network));
         let readiness = watch::Sender::new(Err("the pod network is not up yet".into()));
-        Arc::new(Kubelet { node, readiness, registration: watch::Sender::default() })
+        Arc::new(Kubelet {
+            node,
+            readiness,
+            self_test_failure: watch::Sender::default(),
+            registration: watch::Sender::default(),
+        })
     }
 
     /// Sets whether the node can run pods. The text of an error is shown in the Node's Ready condition.
@@ -244,6 +253,11 @@ impl Kubelet {
             *current = readiness;
             is_changed
         });
+    }
+
+    /// Sets the Node's condition that makes the leader keep pods off this node.
+    pub fn set_self_test_failure(&self, failure: Option<SelfTestFailure>) {
+        self.self_test_failure.send_replace(failure);
     }
 
     /// Terminates all pods within their grace periods, and rejects new pods. Static pods and those of DaemonSets come
@@ -308,6 +322,18 @@ impl Kubelet {
         metrics::workload_usage::read_claim_usage(&self.node).await
     }
 
+    /// Returns a path for each claim of an active pod. For a mounted local volume, it is a link to the volume's directory.
+    pub fn list_claim_links(&self) -> BTreeMap<WorkloadName, PathBuf> {
+        let mut links = BTreeMap::new();
+        for pod in self.active_pods() {
+            for (name, link) in volumes::usage::list_claim_links(&self.node, &pod) {
+                let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+                links.insert(WorkloadName { namespace, name }, link);
+            }
+        }
+        links
+    }
+
     /// The cgroups that contain those of pods.
     pub fn pod_cgroup_parents(&self) -> Vec<String> {
         use container::resource_limits::{BEST_EFFORT_CGROUP, BURSTABLE_CGROUP};
@@ -340,6 +366,7 @@ impl Kubelet {
             config: self.node.config.clone(),
             client: self.node.client.clone(),
             ready: self.readiness.subscribe(),
+            self_test_failure: self.self_test_failure.subscribe(),
             runtime: self.node.runtime.clone(),
             pressure: self.node.pressure.subscribe(),
             csi: self.node.csi.clone(),

@@ -11,17 +11,22 @@ pub(crate) mod mirror_pods;
 mod pod_file;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use directory::StaticPodDirectory;
 use file_copies::PodFileCopies;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
+use machine_monitor::{ObjectFault, ProblemKind};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::local_node::LocalNode;
 use crate::pod::recovery;
 use crate::pod::source::is_static_pod;
 use crate::state_machine::pod_settings::namespaced_name;
+
+/// A user who edits a file has this time to correct a mistake.
+const FAULT_DELAY: Duration = Duration::from_secs(30);
 
 /// The static pods that should run. Their namespaces and names are unique.
 type StaticPods = Vec<Arc<Pod>>;
@@ -34,6 +39,8 @@ struct DefinedPods {
     has_unknown_pods: bool,
     /// The UIDs of the pods that had a valid copy when the agent started.
     copied_uids: Vec<String>,
+    /// The files that cannot be used.
+    faults: Vec<ObjectFault>,
 }
 
 /// Runs the static pods until the future is dropped. `start_pod` starts the worker of a pod.
@@ -89,6 +96,8 @@ async fn start_and_stop_pods(
 ) {
     let mut removed_pods = node.resources_released.subscribe();
     let mut may_have_orphans = true;
+    let reporter =
+        node.config.object_faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::InvalidManifest]);
     pods.mark_changed();
     loop {
         removed_pods.borrow_and_update();
@@ -96,6 +105,7 @@ async fn start_and_stop_pods(
             let current = pods.borrow_and_update();
             (current.has_changed(), current.clone().unwrap_or_default())
         };
+        reporter.set(defined.faults);
         if may_have_orphans && have_files_changed {
             // Files can have changed while the agent was stopped. The old pod ends before the new one starts.
             let may_have_invalid_file = |uid: &str| {

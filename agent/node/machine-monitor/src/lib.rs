@@ -10,6 +10,7 @@
 //! restart of the agent.
 
 mod disk_writes;
+mod disks;
 mod fault;
 mod history;
 mod metrics;
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use disk_writes::DiskWrites;
+pub use disks::{DiskKind, MountedDisk};
 pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
 pub use object_fault::{
@@ -82,6 +84,11 @@ pub struct MachineReport {
     pub faults: Vec<NodeFault>,
     /// The faults of objects that the node's agent has found.
     pub object_faults: Vec<ObjectFault>,
+    /// The reasons of object faults whose absence proves nothing yet, because their reporters have just started.
+    pub unjudged_reasons: Vec<String>,
+    pub agent_uptime_seconds: Option<u64>,
+    /// The ID of this boot, if a power cut or a reset has ended the previous boot.
+    pub unclean_boot_id: Option<String>,
 }
 
 impl MachineReport {
@@ -101,10 +108,7 @@ impl MachineReport {
             boot_slot: sensors::read_boot_slot(system_root),
             disk_writes,
             amounts,
-            last_hour: Vec::new(),
-            last_day: Vec::new(),
-            faults: Vec::new(),
-            object_faults: Vec::new(),
+            ..Self::default()
         }
     }
 

@@ -1,7 +1,8 @@
 //! Faults of Kubernetes objects that only a part of the agent can see, such as a site whose certificate has expired. Events
 //! expire, so the part reports such a fault here for as long as it lasts. The node itself stays healthy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -71,6 +72,47 @@ impl ObjectFault {
         Self { kind, namespace, name, reason, severity: Some(problem.severity()), ..Self::default() }
     }
 
+    /// Describes a file of manifests, or the file of a static pod, that a node cannot apply.
+    pub fn of_manifest_file(node: &str, path: &Path, error: &str) -> Self {
+        let (name, path) = (path.file_name().unwrap_or_default().to_string_lossy(), path.display());
+        let remedy = Remedy::new()
+            .inspect(
+                "See the error in the node's events",
+                RemedyCommand::kubectl("", "describe node").arg(node),
+            )
+            .inspect_agent_log()
+            .correct_file(format!("Correct {path} on {node}, or create what it needs"), &path)
+            .on_node(node);
+        Self::new(ProblemKind::InvalidManifest, "File", "", &name)
+            .with_explanation(format!(
+                "The node {node} cannot apply {path}, so its objects are missing or outdated."
+            ))
+            .with_remedy(remedy)
+            .with_detail(error)
+    }
+
+    /// Describes an object whose port the node cannot open, because another program listens there.
+    #[must_use]
+    pub fn with_occupied_port(self, node: &str, port: u16) -> Self {
+        let Self { kind, namespace, name, .. } = &self;
+        let explanation = format!(
+            "The {kind} {name} is not served at port {port} of {node}, because another program uses that port."
+        );
+        let remedy = Remedy::new()
+            .inspect(
+                "See which program uses the port",
+                RemedyCommand::new("ss -ltunp sport =").arg(format!(":{port}")),
+            )
+            .correct_object(
+                format!("Give that program or the {kind} {name} another port"),
+                kind,
+                namespace,
+                name,
+            )
+            .on_node(node);
+        self.with_explanation(explanation).with_remedy(remedy)
+    }
+
     pub fn of_cluster(problem: ProblemKind) -> Self {
         Self::new(problem, "", "", "")
     }
@@ -135,6 +177,7 @@ type FindFaults = dyn Fn() -> Vec<ObjectFault> + Send + Sync;
 #[derive(Clone, Debug, Default)]
 pub struct ObjectFaultRegistry {
     finders: Arc<Mutex<Vec<Weak<FindFaults>>>>,
+    first_results: Arc<Mutex<Vec<Weak<Mutex<FirstResult>>>>>,
 }
 
 /// The registry calls a function for as long as this guard exists.
@@ -146,9 +189,19 @@ pub struct ObjectFaultFinder {
 /// The faults by their identity, each with the time since which it has lasted.
 type LastingFaults = BTreeMap<[String; 4], (Instant, ObjectFault)>;
 
+/// What a new reporter cannot tell yet. Its predecessor may have reported a fault that still lasts.
+#[derive(Debug, Default)]
+struct FirstResult {
+    reasons: BTreeSet<String>,
+    /// When the faults of the first result have lasted for the reporter's delay. `None` before that result.
+    listed_at: Option<Instant>,
+}
+
 /// Holds the current faults of one part. They are withdrawn when it is dropped.
 pub struct ObjectFaultReporter {
     faults: Arc<Mutex<LastingFaults>>,
+    first_result: Arc<Mutex<FirstResult>>,
+    delay: Duration,
     _finder: ObjectFaultFinder,
 }
 
@@ -174,7 +227,23 @@ impl ObjectFaultRegistry {
             let lasting = faults.values().filter(|(since, _)| since.elapsed() >= delay);
             lasting.map(|(_, fault)| fault.clone()).collect()
         });
-        ObjectFaultReporter { faults, _finder: finder }
+        let first_result = Arc::default();
+        let mut first_results = self.first_results.lock();
+        first_results.retain(|result| result.strong_count() > 0);
+        first_results.push(Arc::downgrade(&first_result));
+        ObjectFaultReporter { faults, first_result, delay, _finder: finder }
+    }
+
+    /// Call this before [`Self::list`], so that a fault whose delay ends in between is in one of the two results.
+    pub fn list_unjudged_reasons(&self) -> Vec<String> {
+        let mut reasons = BTreeSet::new();
+        for result in self.first_results.lock().iter().filter_map(Weak::upgrade) {
+            let result = result.lock();
+            if result.listed_at.is_none_or(|time| Instant::now() < time) {
+                reasons.extend(result.reasons.iter().cloned());
+            }
+        }
+        reasons.into_iter().collect()
     }
 
     /// Returns one fault for each object and reason. A finder can compute for some milliseconds.
@@ -199,6 +268,13 @@ impl ObjectFaultRegistry {
 }
 
 impl ObjectFaultReporter {
+    /// Marks these kinds as not judged until the first call of [`Self::set`], and for the reporter's delay after it.
+    #[must_use]
+    pub fn judging(self, kinds: &[ProblemKind]) -> Self {
+        self.first_result.lock().reasons.extend(kinds.iter().map(|kind| kind.reason().to_owned()));
+        self
+    }
+
     /// Replaces the faults. Those with the same object and reason become one fault with all their details.
     pub fn set(&self, faults: impl IntoIterator<Item = ObjectFault>) {
         let mut current = self.faults.lock();
@@ -213,6 +289,10 @@ impl ObjectFaultReporter {
             }
             let since = previous.get(&identity).map_or_else(Instant::now, |(since, _)| *since);
             current.insert(identity, (since, fault));
+        }
+        let mut first_result = self.first_result.lock();
+        if Instant::now() < *first_result.listed_at.get_or_insert_with(|| Instant::now() + self.delay) {
+            first_result.reasons.extend(current.values().map(|(_, fault)| fault.reason.clone()));
         }
     }
 }
@@ -246,6 +326,18 @@ mod tests {
         reporter.set((0..500).map(|number| fault(&number.to_string(), "")).chain([service.clone()]));
         let faults = registry.list();
         assert!(faults.len() == MAX_LISTED_FAULTS && faults.contains(&service));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_reporter_has_no_verdict_until_its_first_faults_are_listed() {
+        let (registry, delay) = (ObjectFaultRegistry::default(), Duration::from_secs(30));
+        let reporter = registry.add_reporter(delay).judging(&[ProblemKind::InvalidRule]);
+        tokio::time::advance(delay * 9).await;
+        assert_eq!(registry.list_unjudged_reasons(), ["InvalidRule"]);
+        reporter.set([fault("shop", "")]);
+        assert_eq!(registry.list_unjudged_reasons(), ["InvalidRule", "Refused"]);
+        tokio::time::advance(delay).await;
+        assert_eq!((registry.list_unjudged_reasons().len(), registry.list().len()), (0, 1));
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,16 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::object_reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
-use machine_monitor::{ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use machine_monitor::{
+    ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter, OwnerInput, ProblemKind,
+    Remedy, RemedyCommand, scale_problem_delay,
+};
 use parking_lot::Mutex;
+use resources::rules::ingress_classes::ingress_class_name;
 use x509_parser::parse_x509_certificate;
 
 use crate::route_findings::{RouteFindingKind, add_gateway_findings, add_route_findings};
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState};
+use crate::translate::gateway::types::{ParentRef, gateway_reference};
 use crate::translate::routing_builder::{RoutingProblem, ServedCertificate};
+use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 
 /// Charts create an Ingress before its Service, and cert-manager needs some time for a new Secret.
 const FAULT_DELAY: Duration = Duration::from_secs(30);
@@ -38,7 +46,14 @@ impl SiteFaults {
             served.lock().iter().filter_map(|certificate| find_expiry_fault(certificate, now)).collect()
         });
         Self {
-            configuration: registry.add_reporter(FAULT_DELAY),
+            configuration: registry.add_reporter(FAULT_DELAY).judging(&[
+                ProblemKind::InvalidSecret,
+                ProblemKind::InvalidBackend,
+                ProblemKind::InvalidRule,
+                ProblemKind::SiteRefused,
+                ProblemKind::CertificateExpired,
+                ProblemKind::CertificateExpiresSoon,
+            ]),
             certificates,
             _expiry_finder: expiry_finder,
         }
@@ -50,10 +65,10 @@ impl SiteFaults {
     }
 }
 
-fn new_fault(object: &ObjectReference, reason: &str) -> ObjectFault {
+pub(crate) fn new_fault(object: &ObjectReference, reason: ProblemKind) -> ObjectFault {
     let [kind, namespace, name] =
         [&object.kind, &object.namespace, &object.name].map(|text| text.as_deref().unwrap_or_default());
-    ObjectFault::new(kind, namespace, name, reason)
+    ObjectFault::new(reason, kind, namespace, name)
 }
 
 /// Returns `None` for a warning about a setting without effect.
@@ -61,21 +76,21 @@ pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> 
     let (reason, effect, remedy) = match problem.reason {
         _ if !problem.is_failure() => return None,
         "InvalidSecret" => (
-            "InvalidSecret",
+            ProblemKind::InvalidSecret,
             "needs a Secret that is missing or not usable, so visitors get an error or a wrong certificate",
             "Create or correct that Secret. If cert-manager issues it, see `kubectl get certificates -A`.",
         ),
         "InvalidBackend" | "UnsupportedBackend" => (
-            "InvalidBackend",
+            ProblemKind::InvalidBackend,
             "leads to a Service or port that is missing or not usable, so visitors get an error",
             "Create that Service, or correct its name and port.",
         ),
         _ if problem.is_refusal => (
-            "Refused",
+            ProblemKind::SiteRefused,
             "has an annotation or setting that Bramble refuses, so visitors get an error",
             "Correct that setting. Remove it only if the site does not need it for its protection.",
         ),
-        _ => ("InvalidRule", "has a rule that is not served", "Correct or remove that rule."),
+        _ => (ProblemKind::InvalidRule, "has a rule that is not served", "Correct or remove that rule."),
     };
     Some(describe_fault(&problem.object, reason, effect, remedy, &problem.message))
 }
@@ -95,25 +110,86 @@ pub(crate) fn find_gateway_faults(
     let effect = "is refused, or refers to an object that is missing or not usable, so visitors get an error";
     let remedy = "Correct what its conditions name.";
     failures
-        .map(|finding| describe_fault(&finding.object, "Refused", effect, remedy, &finding.message))
+        .map(|finding| {
+            describe_fault(&finding.object, ProblemKind::SiteRefused, effect, remedy, &finding.message)
+        })
         .collect()
+}
+
+/// Reports the sites that belong to no controller at all, because their class or their Gateway does not exist.
+pub(crate) fn report_unserved_sites(
+    registry: &ObjectFaultRegistry,
+    objects: Arc<RouteObjectWatch>,
+) -> ObjectFaultFinder {
+    registry.add_finder(move || {
+        let routes = objects.current_objects().filter(|routes| !routes.gateways.has_pending_lists);
+        routes.map(|routes| find_unserved_sites(&routes, Timestamp::now())).unwrap_or_default()
+    })
+}
+
+fn find_unserved_sites(routes: &RouteObjects, now: Timestamp) -> Vec<ObjectFault> {
+    let is_settled = |metadata: &ObjectMeta| {
+        let created_before = now - scale_problem_delay(FAULT_DELAY);
+        metadata.deletion_timestamp.is_none()
+            && metadata.creation_timestamp.as_ref().is_none_or(|time| time.0 < created_before)
+    };
+    let mut faults = Vec::new();
+    for ingress in routes.other_ingresses.iter().filter(|ingress| is_settled(&ingress.metadata)) {
+        let Some(class) = ingress_class_name(ingress) else { continue };
+        // Some controllers work without an IngressClass.
+        let address = ingress
+            .status
+            .as_ref()
+            .and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref()?.first());
+        if address.is_none()
+            && routes.classes.iter().all(|known| known.metadata.name.as_deref() != Some(class))
+        {
+            let effect = "has no address, and names a class that does not exist";
+            let remedy = "Set its ingressClassName to bramble, or install the controller of that class.";
+            faults.push(describe_fault(
+                &object_reference(&**ingress),
+                ProblemKind::SiteRefused,
+                effect,
+                remedy,
+                class,
+            ));
+        }
+    }
+    let objects = &routes.gateways;
+    for (kind, routes) in [("HTTPRoute", &objects.http_routes), ("GRPCRoute", &objects.grpc_routes)] {
+        for route in routes.iter().filter(|route| is_settled(&route.metadata)) {
+            let is_missing = |parent: &&ParentRef| {
+                let namespace = parent.namespace.as_ref().or(route.metadata.namespace.as_ref());
+                let mut gateways = objects.gateways.iter().map(|gateway| &gateway.metadata);
+                parent.kind.as_deref().is_none_or(|kind| kind == "Gateway")
+                    && !gateways.any(|known| {
+                        known.namespace.as_ref() == namespace && known.name.as_ref() == Some(&parent.name)
+                    })
+            };
+            let Some(parent) = route.spec.parent_refs.iter().find(is_missing) else { continue };
+            let effect = "names a Gateway that does not exist";
+            let remedy = "Create that Gateway, or correct its name and namespace in parentRefs.";
+            let object = gateway_reference(kind, &route.metadata);
+            faults.push(describe_fault(&object, ProblemKind::SiteRefused, effect, remedy, &parent.name));
+        }
+    }
+    faults
 }
 
 fn describe_fault(
     object: &ObjectReference,
-    reason: &str,
+    reason: ProblemKind,
     effect: &str,
     remedy: &str,
     detail: &str,
 ) -> ObjectFault {
     let fault = new_fault(object, reason);
     let command = fault.kubectl_command("describe", &fault.kind.to_lowercase());
-    ObjectFault {
-        explanation: format!("The {} {} {effect}.", fault.kind, fault.name),
-        next_step: format!("`{command}` shows the cause. {remedy}"),
-        detail: detail.to_owned(),
-        ..fault
-    }
+    let ObjectFault { kind, namespace, name, .. } = &fault;
+    let remedy =
+        Remedy::new().inspect("See the cause", command).correct_object(remedy, kind, namespace, name);
+    let explanation = format!("The {kind} {name} {effect}.");
+    fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail)
 }
 
 /// Checks only the site's own certificate, because clients ignore an expired one in the chain if they know another path.
@@ -127,18 +203,27 @@ pub(crate) fn find_expiry_fault(served: &ServedCertificate, now: Timestamp) -> O
     }
     let time = Timestamp::from_second(end).ok()?.strftime("%Y-%m-%d at %H:%M UTC").to_string();
     let (reason, state) = if remaining_seconds < 0 {
-        ("CertificateExpired", format!("has expired on {time}, so browsers refuse the site"))
+        (ProblemKind::CertificateExpired, format!("has expired on {time}, so browsers refuse the site"))
     } else {
-        ("CertificateExpiresSoon", format!("expires on {time}, and has not been renewed"))
+        (ProblemKind::CertificateExpiresSoon, format!("expires on {time}, and has not been renewed"))
     };
     let (namespace, name) = (&served.secret.namespace, &served.secret.name);
-    Some(ObjectFault {
-        explanation: format!("The certificate in the Secret {namespace}/{name} {state}."),
-        next_step: format!(
-            "If cert-manager renews it, `kubectl -n {namespace} describe certificates` shows why that fails. Otherwise \
-             replace it: `kubectl -n {namespace} create secret tls {name} --cert FILE --key FILE --dry-run=client -o yaml \
-             | kubectl apply -f -`."
-        ),
-        ..new_fault(&served.owner, reason)
-    })
+    let create = RemedyCommand::kubectl(namespace, "create secret tls")
+        .arg(name)
+        .words("--cert")
+        .input(OwnerInput::CertificateFile)
+        .words("--key")
+        .input(OwnerInput::KeyFile);
+    let remedy = Remedy::new()
+        .advise(format!(
+            "If cert-manager renews it, `kubectl -n {namespace} describe certificates` shows why that fails"
+        ))
+        .run("Otherwise get a new certificate, and test its files", create.clone().words("--dry-run=client"))
+        .then_run(
+            "If the test passes, remove the old certificate",
+            RemedyCommand::kubectl(namespace, "delete secret").arg(name),
+        )
+        .then_run("Store the new certificate", create);
+    let explanation = format!("The certificate in the Secret {namespace}/{name} {state}.");
+    Some(new_fault(&served.owner, reason).with_explanation(explanation).with_remedy(remedy))
 }

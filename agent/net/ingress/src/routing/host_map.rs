@@ -48,6 +48,10 @@ impl<T> HostMap<T> {
         self.exact.get(host)
     }
 
+    pub fn values(&self) -> impl Iterator<Item = &T> {
+        self.exact.values().chain(self.wildcards.values()).chain(&self.any)
+    }
+
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.exact.values_mut().chain(self.wildcards.values_mut()).chain(&mut self.any)
     }

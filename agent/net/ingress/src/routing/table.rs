@@ -67,7 +67,7 @@ impl HandshakeRules {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
-    /// The Ingress, HTTPRoute or GRPCRoute, for the log.
+    /// The kind in lower case and the name of the object, such as `ingress shop/web`.
     pub owner: String,
     pub matcher: RequestMatcher,
     /// Whether `*.example.com` includes `a.b.example.com`. It does in the Gateway API, but not for Ingresses.
@@ -207,6 +207,10 @@ impl RoutingTable {
     /// Whether a host has a certificate on this port.
     pub fn has_certificate(&self, port: u16, host: &str) -> bool {
         self.ports.get(&port).is_some_and(|routes| routes.find_certificate(host).is_some())
+    }
+
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.ports.values().flat_map(|port| port.routes.values().flatten())
     }
 
     /// Sorts the routes. They can be searched after that.

@@ -4,6 +4,7 @@ mod auth_request;
 mod filtering;
 mod forwarding;
 mod passthrough;
+pub(crate) mod site_outcomes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,6 +58,7 @@ pub(crate) struct RequestHandler {
     pub resolver: HostResolver,
     pub limiter: RequestLimiter,
     pub passwords: PasswordCache,
+    pub outcomes: site_outcomes::SiteOutcomes,
     /// Connections that were upgraded, for example to WebSocket.
     pub upgraded_connections: TaskTracker,
 }
@@ -134,10 +136,12 @@ impl RequestHandler {
         let origin = policy.cors.as_ref().and_then(|_| request.headers().get(ORIGIN)).cloned();
         let hsts = policy.hsts.as_ref().filter(|_| routed.is_encrypted);
         let (method, uri) = (request.method().clone(), request.uri().clone());
+        let outcome = self.outcomes.begin_request(&routed);
         let mut response = match self.answer_directly(&routed, &request) {
             Some(response) => response,
             None => self.serve_request(&routed, request, transfer).await.unwrap_or_else(|response| *response),
         };
+        outcome.finish(&response);
         if let Some(cors) = &policy.cors {
             cors.add_headers(origin.as_ref(), response.headers_mut());
         }

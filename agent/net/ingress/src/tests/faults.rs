@@ -53,7 +53,8 @@ fn only_mistakes_that_visitors_notice_are_faults() {
             "Ingress d/no-secret InvalidSecret"
         ]
     );
-    let ObjectFault { explanation, next_step, detail, .. } = &faults[0];
+    let ObjectFault { explanation, detail, .. } = &faults[0];
+    let next_step = faults[0].remedy().to_string();
     assert!(next_step.contains("`kubectl -n d describe ingress refused`"), "{next_step}");
     assert!(detail.contains("whitelist-source-range"), "{detail}");
     assert!(!explanation.contains("hunter2") && !next_step.contains("hunter2"));

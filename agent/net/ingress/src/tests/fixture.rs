@@ -181,6 +181,7 @@ impl TestProxy {
             resolver: HostResolver::default(),
             limiter: RequestLimiter::default(),
             passwords: PasswordCache::new(),
+            outcomes: Default::default(),
             upgraded_connections: TaskTracker::new(),
         };
         let certificate = create_default_certificate().expect("a certificate");

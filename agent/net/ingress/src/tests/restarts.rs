@@ -95,6 +95,7 @@ async fn run_until_ready(client: ApiClient, control_socket: PathBuf) {
         // The proxy does not open reserved ports.
         reserved_ports: vec![80, 443],
         trusted_proxies: Vec::new(),
+        failing_sites_file: control_socket.with_extension("json"),
         control_socket,
         description: String::new(),
     };

@@ -8,6 +8,7 @@ use std::time::Duration;
 use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
+use machine_monitor::{ObjectFault, ObjectFaultRegistry, ObjectFaultReporter, ProblemKind};
 use sys::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -23,10 +24,13 @@ use crate::reports::service_report::protocol_name;
 /// forwarding table causes another attempt.
 pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The previous holder of a port may be a pod that is about to end.
+const FAULT_DELAY: Duration = Duration::from_secs(90);
 const COMPONENT_NAME: &str = "bramble-proxy";
 
 pub(crate) struct BindFailureReporter {
     events: EventRecorder,
+    faults: ObjectFaultReporter,
     node_name: String,
     /// The frontends that failed in the last report, with the objects they belong to.
     reported_failures: BTreeSet<(Arc<FrontendOwner>, Frontend)>,
@@ -36,9 +40,10 @@ pub(crate) struct BindFailureReporter {
 }
 
 impl BindFailureReporter {
-    pub(crate) fn new(events: EventRecorder, node: &str) -> Self {
+    pub(crate) fn new(events: EventRecorder, node: &str, faults: &ObjectFaultRegistry) -> Self {
         Self {
             events,
+            faults: faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::PortUnavailable]),
             node_name: node.to_owned(),
             reported_failures: BTreeSet::new(),
             backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
@@ -74,6 +79,10 @@ impl BindFailureReporter {
             |failure: &'a BindFailure| Some((table.get(&failure.frontend)?.owner.clone(), failure));
         let failures: Vec<(Arc<FrontendOwner>, &BindFailure)> =
             failures.iter().filter_map(add_owner).collect();
+        self.faults.set(failures.iter().filter(|(_, failure)| failure.is_in_use).map(|(owner, failure)| {
+            ObjectFault::new(ProblemKind::PortUnavailable, owner.kind, &owner.namespace, &owner.name)
+                .with_occupied_port(&self.node_name, failure.address.port())
+        }));
         let failed_frontends = failures.iter().map(|(owner, failure)| (owner.clone(), failure.frontend));
         let rejected_frontends =
             conflicts.clone().map(|conflict| (conflict.rejected_owner.clone(), conflict.frontend));
@@ -192,7 +201,7 @@ mod tests {
             Ok::<_, Infallible>(Response::new(Full::<Bytes>::from("{}")))
         }));
         let (events, _event_writer) = EventRecorder::new(client);
-        let mut reporter = BindFailureReporter::new(events, "n1");
+        let mut reporter = BindFailureReporter::new(events, "n1", &ObjectFaultRegistry::default());
         for _ in 0..3 {
             let start = Instant::now();
             reporter.schedule_retry(Duration::from_secs(5));
@@ -219,7 +228,7 @@ mod tests {
         }));
         let (events, event_writer) = EventRecorder::new(client);
         tokio::spawn(event_writer);
-        (BindFailureReporter::new(events, "n1"), requests)
+        (BindFailureReporter::new(events, "n1", &ObjectFaultRegistry::default()), requests)
     }
 
     fn conflict_at(port: u16) -> FrontendConflict {

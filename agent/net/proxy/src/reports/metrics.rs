@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prometheus_text::{Histogram, MetricDescriptor, MetricsText, format_labels};
+use prometheus_text::{Counter, Histogram, MetricDescriptor, MetricsText, format_labels};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -27,6 +27,7 @@ pub(crate) type ReportRequest = oneshot::Sender<ServiceReport>;
 #[derive(Debug)]
 pub struct ProxyMetrics {
     pub(crate) sync_duration: Histogram,
+    pub forwarder_crashes: Counter,
     /// Requests to the running service proxy.
     requests: Mutex<Option<mpsc::Sender<ReportRequest>>>,
     last_report: Mutex<Arc<ServiceReport>>,
@@ -36,6 +37,7 @@ impl Default for ProxyMetrics {
     fn default() -> Self {
         Self {
             sync_duration: Histogram::new(&SYNC_BUCKETS),
+            forwarder_crashes: Counter::default(),
             requests: Mutex::default(),
             last_report: Mutex::default(),
         }

@@ -1,5 +1,5 @@
-//! Reports Services whose ready pods on this node refuse the target port. Each port of a pod is checked until it is
-//! open once, so a wrong port is known before the first client comes.
+//! Reports Services whose ready pods on this node refuse the target port. The ports are checked without waiting for a
+//! client, because most connections do not pass the forwarder.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -7,11 +7,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use machine_monitor::{
+    ObjectFault, ObjectFaultRegistry, ProblemKind, Remedy, RemedyCommand, scale_problem_delay,
+};
 use socket2::{SockFilter, SockRef};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::frontends::local_targets::{LocalTarget, TargetPort};
 
@@ -24,7 +26,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_CHECKS: usize = 32;
 /// The pause between checks while a Service has a fault.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-const WRONG_PORT_REASON: &str = "WrongTargetPort";
+/// The pause between checks of open ports. A server can end while its container keeps running.
+const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A classic BPF program that drops the segments with the flag SYN.
 const DROP_SYN_FILTER: [SockFilter; 4] = [
     SockFilter::new(0x30, 0, 0, 13),       // ldb [13]: the flags in the TCP header
@@ -41,29 +44,51 @@ pub(crate) async fn report_target_ports(
     mut targets: watch::Receiver<Vec<LocalTarget>>,
     registry: ObjectFaultRegistry,
 ) {
-    let (wrong_ports, closed_ports) =
-        (registry.add_reporter(WRONG_PORT_DELAY), registry.add_reporter(CLOSED_PORT_DELAY));
-    let mut open_ports = HashSet::new();
+    let wrong_ports = registry.add_reporter(WRONG_PORT_DELAY).judging(&[ProblemKind::WrongTargetPort]);
+    let unopened_ports = registry.add_reporter(CLOSED_PORT_DELAY).judging(&[ProblemKind::TargetPortClosed]);
+    let closed_ports = registry.add_reporter(WRONG_PORT_DELAY);
+    let (mut open_ports, mut once_open_ports) = (HashSet::new(), HashSet::new());
+    let mut next_full_check = Instant::now();
     loop {
         let current_targets = targets.borrow_and_update().clone();
-        update_open_ports(&mut open_ports, &current_targets).await;
-        let mut faults = Vec::new();
-        for target in &current_targets {
-            let is_open = |port| to_pod_port(target, port).is_some_and(|port| open_ports.contains(&port));
-            let refused_ports: Vec<&TargetPort> =
-                target.ports.iter().filter(|port| !is_open(*port)).collect();
-            faults.extend(find_fault(target, &refused_ports));
+        if next_full_check <= Instant::now() {
+            open_ports.clear();
+            next_full_check = Instant::now() + scale_problem_delay(FULL_CHECK_INTERVAL);
         }
-        let has_faults = !faults.is_empty();
-        let (wrong, closed): (Vec<_>, Vec<_>) =
-            faults.into_iter().partition(|fault| fault.reason == WRONG_PORT_REASON);
+        let ports = list_pod_ports(&current_targets);
+        once_open_ports.retain(|port| ports.contains(port));
+        update_open_ports(&mut open_ports, ports).await;
+        once_open_ports.extend(open_ports.iter().cloned());
+        let (mut wrong, mut unopened, mut closed) = (Vec::new(), Vec::new(), Vec::new());
+        for target in &current_targets {
+            let is_in = |ports: &HashSet<PodPort>, port| {
+                to_pod_port(target, port).is_some_and(|port| ports.contains(&port))
+            };
+            let refused_ports: Vec<&TargetPort> =
+                target.ports.iter().filter(|port| !is_in(&open_ports, *port)).collect();
+            if let Some(port) = refused_ports.iter().find(|port| is_in(&once_open_ports, **port)) {
+                closed.push(describe_closed_port(target, port));
+            } else if let Some(fault) = find_fault(target, &refused_ports) {
+                if fault.is(ProblemKind::WrongTargetPort) { wrong.push(fault) } else { unopened.push(fault) }
+            }
+        }
+        let has_faults = !(wrong.is_empty() && unopened.is_empty() && closed.is_empty());
         wrong_ports.set(wrong);
+        unopened_ports.set(unopened);
         closed_ports.set(closed);
         tokio::select! {
             result = targets.changed() => if result.is_err() { return },
-            () = sleep(RETRY_INTERVAL), if has_faults => {}
+            () = sleep(scale_problem_delay(RETRY_INTERVAL)), if has_faults => {}
+            () = sleep_until(next_full_check), if !current_targets.is_empty() => {}
         }
     }
+}
+
+fn list_pod_ports(targets: &[LocalTarget]) -> HashSet<PodPort> {
+    targets
+        .iter()
+        .flat_map(|target| target.ports.iter().filter_map(|port| to_pod_port(target, port)))
+        .collect()
 }
 
 fn to_pod_port(target: &LocalTarget, port: &TargetPort) -> Option<PodPort> {
@@ -71,11 +96,7 @@ fn to_pod_port(target: &LocalTarget, port: &TargetPort) -> Option<PodPort> {
 }
 
 /// Forgets the ports that are no longer targets, and checks the ports that are not known to be open.
-async fn update_open_ports(open_ports: &mut HashSet<PodPort>, targets: &[LocalTarget]) {
-    let mut ports = HashSet::new();
-    for target in targets {
-        ports.extend(target.ports.iter().filter_map(|port| to_pod_port(target, port)));
-    }
+async fn update_open_ports(open_ports: &mut HashSet<PodPort>, mut ports: HashSet<PodPort>) {
     open_ports.retain(|port| ports.remove(port));
     let mut checks = stream::iter(ports).map(check_port).buffer_unordered(MAX_CONCURRENT_CHECKS);
     while let Some(open_port) = checks.next().await {
@@ -111,8 +132,9 @@ fn find_fault(target: &LocalTarget, refused_ports: &[&TargetPort]) -> Option<Obj
     let port = wrong_port.or(refused_ports.first().filter(|_| is_unreachable))?;
     let (namespace, name, service_port) =
         (&target.service.namespace, &target.service.name, port.service_port);
-    let reason = if wrong_port.is_some() { WRONG_PORT_REASON } else { "TargetPortClosed" };
-    let fault = ObjectFault::new("Service", namespace, name, reason);
+    let reason =
+        if wrong_port.is_some() { ProblemKind::WrongTargetPort } else { ProblemKind::TargetPortClosed };
+    let fault = ObjectFault::new(reason, "Service", namespace, name);
     let explanation = match port.number {
         Some(number) => format!(
             "The Service {name} sends its port {service_port} to port {number} of its pods, but a ready pod refuses \
@@ -122,13 +144,35 @@ fn find_fault(target: &LocalTarget, refused_ports: &[&TargetPort]) -> Option<Obj
             "The targetPort of port {service_port} of the Service {name} is a name that its pods do not declare."
         ),
     };
-    let next_step = format!(
-        "Set targetPort to the port on which the application listens: `{}`. If the port is right, check that the \
-         application has started, and listens on all addresses instead of 127.0.0.1.",
-        fault.kubectl_command("edit", "service")
-    );
+    let correction =
+        format!("Set the targetPort of the Service {name} to the port on which the application listens");
+    let remedy = Remedy::new()
+        .inspect("See whether the application has started, and where it listens", logs_command(target))
+        .correct_object(correction, "Service", namespace, name)
+        .advise("If the port is right, let the application listen on all addresses instead of 127.0.0.1");
     let detail = format!("the pod {} declares the TCP ports {:?}", target.pod, target.declared_ports);
-    Some(ObjectFault { explanation, next_step, detail, ..fault })
+    Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
+}
+
+/// The port was open before, so the Service is right.
+fn describe_closed_port(target: &LocalTarget, port: &TargetPort) -> ObjectFault {
+    let (namespace, name, pod) = (&target.service.namespace, &target.service.name, &target.pod);
+    let correction = format!(
+        "Restart the application of the Service {name}. A liveness probe would do that automatically"
+    );
+    let remedy = Remedy::new()
+        .inspect("Read the application's log", logs_command(target))
+        .correct_object(correction, "Service", namespace, name);
+    ObjectFault::new(ProblemKind::TargetPortClosed, "Service", namespace, name)
+        .with_explanation(format!(
+            "The pod {pod} is ready, but no longer accepts the connections to port {} of the Service {name}.",
+            port.service_port
+        ))
+        .with_remedy(remedy)
+}
+
+fn logs_command(target: &LocalTarget) -> RemedyCommand {
+    RemedyCommand::kubectl(&target.service.namespace, "logs --tail=50").arg(&target.pod)
 }
 
 #[cfg(test)]
@@ -179,7 +223,7 @@ mod tests {
     /// The pod listens only at port 80.
     #[test]
     fn undeclared_open_ports_and_unused_optional_ports_are_no_faults() {
-        let wrong = Some(WRONG_PORT_REASON);
+        let wrong = Some("WrongTargetPort");
         for (target_ports, declared_ports, expected) in [
             (&[Some(80)][..], &[8080][..], None),
             (&[Some(81)], &[], wrong),
@@ -215,7 +259,7 @@ mod tests {
         }
 
         #[tokio::test(start_paused = true)]
-        async fn fault_ends_when_the_program_listens() {
+        async fn fault_lasts_while_the_program_does_not_listen() {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
             let targets =
@@ -224,9 +268,12 @@ mod tests {
             tokio::spawn(report_target_ports(receiver, registry.clone()));
             sleep(WRONG_PORT_DELAY + RETRY_INTERVAL).await;
             assert_eq!(registry.list().len(), 1);
-            let _listener = socket.listen(1).unwrap();
+            let listener = socket.listen(1).unwrap();
             sleep(2 * RETRY_INTERVAL).await;
             assert_eq!(registry.list(), []);
+            drop(listener);
+            sleep(FULL_CHECK_INTERVAL + WRONG_PORT_DELAY + RETRY_INTERVAL).await;
+            assert!(registry.list()[0].is(ProblemKind::TargetPortClosed));
         }
     }
 }

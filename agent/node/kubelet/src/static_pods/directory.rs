@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use machine_monitor::ObjectFault;
 use sys::DirectoryWatch;
 use tokio::sync::{mpsc, watch};
 
@@ -181,12 +182,17 @@ impl StaticPodDirectory {
         for (file, message) in duplicates.iter().filter(|(file, _)| !self.duplicates.contains(*file)) {
             self.report_problem(file, message);
         }
+        let unusable_files = self.invalid_files.iter().chain(&duplicates);
+        let faults = unusable_files
+            .map(|(file, error)| ObjectFault::of_manifest_file(&self.node_name, &self.path.join(file), error))
+            .collect();
         self.duplicates = duplicates.into_keys().collect();
         let unique_pods = self.pods.iter().filter(|(file, _)| !self.duplicates.contains(*file));
         DefinedPods {
             pods: unique_pods.map(|(_, pod)| pod.clone()).collect(),
             has_unknown_pods: self.invalid_files.keys().any(|file| !self.pods.contains_key(file)),
             copied_uids,
+            faults,
         }
     }
 

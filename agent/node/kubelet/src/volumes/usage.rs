@@ -40,3 +40,14 @@ pub async fn list_volume_usage(node: &LocalNode, pod: &Pod) -> Vec<VolumeUsage> 
     }
     usages
 }
+
+/// Returns the names of a pod's claims, each with the path of the link to its local volume.
+pub fn list_claim_links(node: &LocalNode, pod: &Pod) -> Vec<(String, std::path::PathBuf)> {
+    let directory = PodDir::new(&node.config.state_dir, &pod.uid().unwrap_or_default());
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes
+        .filter_map(|volume| {
+            Some((claim_of_volume(pod, volume)?.claim_name, directory.claimed_volume_link(&volume.name)))
+        })
+        .collect()
+}

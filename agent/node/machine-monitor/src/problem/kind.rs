@@ -17,6 +17,16 @@ pub enum ProblemSeverity {
     AtRisk = 1,
 }
 
+impl std::fmt::Display for ProblemSeverity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Down => "down",
+            Self::AtRisk => "at risk",
+            Self::Advice => "advice",
+        })
+    }
+}
+
 const COMMAND: bool = true;
 const NO_COMMAND: bool = false;
 
@@ -63,14 +73,25 @@ problem_kinds! {
     NodeCordoned = "Cordoned", Down, COMMAND;
     MemoryPressure = "MemoryPressure", AtRisk, NO_COMMAND;
     PidPressure = "PIDPressure", AtRisk, NO_COMMAND;
+    DiskFillsUp = "DiskFillsUp", AtRisk, NO_COMMAND;
+    ProcessRestarts = "ProcessRestarts", AtRisk, NO_COMMAND;
+    OutsideNamesFail = "OutsideNamesFail", AtRisk, NO_COMMAND;
+    PodsUnreachable = "PodsUnreachable", Down, NO_COMMAND;
     CertificateNotRenewed = "CertificateNotRenewed", AtRisk, NO_COMMAND;
 
     // Workloads and other objects
-    PodsFail = "PodsFail", Down, NO_COMMAND;
+    PodsFail = "PodsFail", Down, COMMAND;
+    Suspended = "Suspended", Advice, COMMAND;
+    NoMatchingNode = "NoMatchingNode", Advice, NO_COMMAND;
     FailedCreate = "FailedCreate", Down, NO_COMMAND;
+    StaysTerminating = "StaysTerminating", AtRisk, NO_COMMAND;
+    WebhookFails = "WebhookFails", Down, NO_COMMAND;
+    InvalidManifest = "InvalidManifest", AtRisk, NO_COMMAND;
     ResourceNotReady = "NotReady", AtRisk, NO_COMMAND;
 
     // Services and sites
+    RequestsFail = "RequestsFail", Down, NO_COMMAND;
+    PortUnavailable = "PortUnavailable", Down, NO_COMMAND;
     NoEndpoints = "NoEndpoints", Down, NO_COMMAND;
     NoAddress = "NoAddress", Down, COMMAND;
     TargetPortClosed = "TargetPortClosed", Down, NO_COMMAND;
@@ -84,6 +105,7 @@ problem_kinds! {
     CertificateExpiresSoon = "CertificateExpiresSoon", AtRisk, COMMAND;
 
     // Volumes
+    VolumeFillsUp = "VolumeFillsUp", AtRisk, NO_COMMAND;
     ClaimUnbound = "Unbound", Down, NO_COMMAND;
     CopyDamaged = "CopyDamaged", AtRisk, COMMAND;
     CopyFailed = "CopyFailed", AtRisk, NO_COMMAND;
@@ -113,7 +135,7 @@ problem_kinds! {
     StatusPageOpen = "StatusPageOpen", AtRisk, NO_COMMAND;
 
     // Notifications
-    HeartbeatFailing = "HeartbeatFailing", AtRisk, NO_COMMAND;
+    HeartbeatFailing = "HeartbeatFailing", AtRisk, COMMAND;
     NotificationSettingsInvalid = "NotificationSettingsInvalid", AtRisk, COMMAND;
     NotificationsFailing = "NotificationsFailing", AtRisk, COMMAND;
 
@@ -132,7 +154,7 @@ problem_kinds! {
     EmmcWear = "emmc-wear", AtRisk, NO_COMMAND;
 
     // The store of a node
-    DiskFull = "disk-full", AtRisk, NO_COMMAND;
+    DiskFull = "disk-full", AtRisk, COMMAND;
     DiskStalled = "disk-stalled", AtRisk, NO_COMMAND;
     DiskWriteFailed = "disk", Down, NO_COMMAND;
     CommitFailed = "commit", Down, NO_COMMAND;
@@ -160,7 +182,9 @@ problem_kinds! {
     // The network of a node
     NodeAddressMissing = "address", Down, NO_COMMAND;
     FloatingAddresses = "floating-addresses", AtRisk, NO_COMMAND;
-    FloatingAddressHolder = "floating-address-holder", Down, NO_COMMAND;
+    FloatingAddressHolder = "floating-address-holder", Down, COMMAND;
+    DuplicateNodeAddress = "duplicate-address", Down, NO_COMMAND;
+    RangeOverlap = "range-overlap", AtRisk, COMMAND;
     IngressRules = "ingress-rules", AtRisk, NO_COMMAND;
     NetworkPolicy = "network-policy", AtRisk, NO_COMMAND;
     PodEncryption = "pod-encryption", AtRisk, NO_COMMAND;

@@ -17,7 +17,6 @@ const MIN_AVAILABLE_MEMORY: u64 = 48 * MIB;
 const LOW_AVAILABLE_MEMORY: u64 = 100 * MIB;
 /// The agent starts no pods if less is available, or less than 12 % of a smaller disk.
 const MIN_FREE_DISK: u64 = 1280 * MIB;
-const LOW_FREE_DISK: u64 = 2 * GIB;
 
 pub(super) fn check_architecture() -> CheckResult {
     let machine = rustix::system::uname().machine().to_string_lossy().into_owned();
@@ -117,7 +116,7 @@ fn describe_disk(directory: &Path, total: u64, free: u64, has_inodes: bool) -> C
         CheckResult::problem(NAME, found, remedy)
     } else if free < MIN_FREE_DISK.min(total / 100 * 12) {
         CheckResult::problem(NAME, format!("only {found}"), remedy)
-    } else if free < LOW_FREE_DISK {
+    } else if free < disk_space::LOW_FREE_BYTES {
         CheckResult::warning(NAME, format!("only {found}"), remedy)
     } else {
         CheckResult::ok(NAME, found)

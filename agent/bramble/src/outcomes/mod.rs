@@ -1,0 +1,6 @@
+//! Finds what does not work on this node although no part has failed, and reports it for the list of problems.
+
+pub(crate) mod free_space;
+pub(crate) mod outside_names;
+pub(crate) mod pod_reachability;
+pub(crate) mod restarts;

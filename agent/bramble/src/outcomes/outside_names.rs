@@ -1,0 +1,82 @@
+//! Reports that names outside the cluster do not resolve. Only real lookups begin the fault, so a cluster that needs no
+//! outside names can stay offline. Probes confirm the fault and end it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dns::DnsMetrics;
+use machine_monitor::{
+    ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, Remedy, UpdateImpact, scale_problem_delay,
+};
+
+use crate::config::AgentConfig;
+use crate::names::resolv_conf;
+
+/// Tests do not shorten it, because the retries of one lookup would then count as a lasting fault.
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// Lookups have to fail in this many intervals, without a successful probe in between.
+const MIN_FAILED_INTERVALS: u32 = 3;
+/// A router needs a minute or two to restart.
+const FAULT_DELAY: Duration = Duration::from_secs(50);
+/// The time after the start until a node without failed lookups probes its servers.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(300);
+
+/// Runs until the future is dropped. `own_address` is that of cluster DNS.
+pub async fn report_outside_names(
+    node: String,
+    config: Arc<AgentConfig>,
+    own_address: SocketAddr,
+    metrics: Arc<DnsMetrics>,
+    registry: ObjectFaultRegistry,
+) {
+    let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::OutsideNamesFail]);
+    let (mut failed_lookups, mut failed_intervals) = (0, 0);
+    // The previous agent may have reported the fault, which only a successful probe can end.
+    let mut next_probe = Some(tokio::time::Instant::now() + scale_problem_delay(FIRST_PROBE_DELAY));
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (count, now) = (metrics.upstream.failed_lookups(), tokio::time::Instant::now());
+        failed_intervals += u32::from(std::mem::replace(&mut failed_lookups, count) != count);
+        if failed_intervals == 0 && next_probe.is_none_or(|time| now < time) {
+            continue;
+        }
+        let mut servers = config.upstream_dns.clone();
+        if servers.is_empty() {
+            servers = sys::run_blocking(resolv_conf::nameserver_addresses).await;
+        }
+        servers.retain(|server| *server != own_address);
+        if dns::probe_upstream_servers(&servers, &metrics).await {
+            (failed_intervals, next_probe) = (0, None);
+            reporter.set([]);
+        } else if failed_intervals >= MIN_FAILED_INTERVALS {
+            reporter.set([describe_fault(&node, &config, &servers)]);
+        }
+    }
+}
+
+fn describe_fault(node: &str, config: &AgentConfig, servers: &[SocketAddr]) -> ObjectFault {
+    let addresses: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
+    let fact = match addresses.join(", ") {
+        list if list.is_empty() => format!("The node {node} knows no name server"),
+        list => format!("The node {node} gets no usable answer from its name servers ({list})"),
+    };
+    let file = config.file.display();
+    let remedy = Remedy::new()
+        .physical(
+            "Check the internet connection, and the router or other name server",
+            PhysicalTask::CheckServer,
+        )
+        .correct_file(
+            format!(
+                "To use another name server, set upstream_dns in {file} on {node}, and restart its agent"
+            ),
+            file,
+        )
+        .advise("If the cluster is meant to be offline, mute this problem")
+        .on_node(node);
+    ObjectFault::of_cluster(ProblemKind::OutsideNamesFail)
+        .with_explanation(format!("DNS names outside the cluster do not resolve. {fact}."))
+        .with_remedy(remedy)
+        .with_update_impact(UpdateImpact::Harmless)
+}
