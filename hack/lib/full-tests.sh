@@ -2,7 +2,7 @@
 # The parts of `hack/test --full`, which sources this file and describes them in its help. The part `a-b` is the function
 # `run_part_a_b`. A part builds what it needs before its tests start, so it can run alone.
 
-PARTS=(search compare-api compare-ingress old-agent kube-crate volume-faults slow-nodes under-load installers x86-cards
+PARTS=(search compare-api compare-ingress old-agent kube-crate volume-faults drills slow-nodes under-load installers x86-cards
   x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
 
 # Filters of nextest. The parts slow-nodes, x86-cards and pi3-boot run what no other filter matches, so a new test is not lost.
@@ -11,9 +11,10 @@ PI3_SMOKE_TESTS='package(qemu) & test(/^smoke_/)'
 OLD_AGENT_TESTS='package(tests) & test(/(^|::)versions::/)'
 KUBE_CRATE_TESTS='package(tests) & test(documented_examples_of_the_kube_crate_work)'
 VOLUME_FAULT_TESTS='package(tests) & test(databases_survive_50_rounds)'
+DRILL_TESTS='package(tests) & test(/^drills::/)'
 UNDER_LOAD_TESTS='package(tests) & test(/^responsiveness::/)'
 X86_TESTS='package(qemu) & test(/^x86_/)'
-X86_STORAGE_TESTS="$X86_TESTS & (binary_id(qemu::backups) + binary(data_disk) + binary(volume_sizes) + test(csi_driver))"
+X86_STORAGE_TESTS="$X86_TESTS & (binary_id(qemu::backups) + binary(data_disk) + binary(volume_sizes) + test(csi_driver) + test(failed_card))"
 CARD_KERNEL_TESTS="$X86_TESTS & binary(cgroup_v2) & test(/^x86_nodes_/)"
 PI_IMAGE_TESTS='binary_id(qemu::boards)'
 PI3_CLUSTER_TESTS='binary_id(qemu::cluster) + binary_id(qemu::settings) + binary_id(qemu::walk)'
@@ -79,9 +80,16 @@ run_part_volume_faults() {
   run_ignored_tests "$VOLUME_FAULT_TESTS"
 }
 
+run_part_drills() {
+  step "drills: tests"
+  # Drills wait for most of their time.
+  NEXTEST_TEST_THREADS=3 run_ignored_tests "$DRILL_TESTS"
+}
+
 run_part_slow_nodes() {
+  local others="($OLD_AGENT_TESTS) + ($KUBE_CRATE_TESTS) + ($VOLUME_FAULT_TESTS) + ($DRILL_TESTS) + ($UNDER_LOAD_TESTS)"
   step "slow-nodes: tests"
-  run_ignored_tests "package(tests) - ($OLD_AGENT_TESTS) - ($KUBE_CRATE_TESTS) - ($VOLUME_FAULT_TESTS) - ($UNDER_LOAD_TESTS)"
+  run_ignored_tests "package(tests) - ($others)"
 }
 
 run_part_under_load() {

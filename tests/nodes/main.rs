@@ -2,6 +2,7 @@
 
 mod api_overload;
 mod applications;
+mod drills;
 mod hack_up;
 mod health;
 mod ingress;

@@ -65,11 +65,16 @@ impl TestCluster {
 
     /// The same with settings for the `config.toml` of all nodes.
     pub fn start_with_settings(name: &str, args: &str, settings: &str) -> Self {
+        Self::start_configured(name, args, settings, "")
+    }
+
+    /// Starts a cluster with both settings and environment variables.
+    pub fn start_configured(name: &str, args: &str, settings: &str, variables: &str) -> Self {
         let cluster = Self::not_started(name);
         let directory = cluster.host_directory();
         std::fs::create_dir_all(&directory).expect("the tests run as root");
         std::fs::write(directory.join("config.extra.toml"), settings).expect("the tests run as root");
-        cluster.start_nodes(args, "");
+        cluster.start_nodes(args, variables);
         cluster
     }
 

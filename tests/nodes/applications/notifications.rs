@@ -1,4 +1,4 @@
-//! A real ntfy server receives the problems of a cluster whose nodes fail.
+//! A real ntfy server receives the problems of a cluster. The drills test when messages are sent.
 
 use serde_json::Value;
 use tests::TestCluster;
@@ -43,28 +43,16 @@ impl NtfyServer {
     }
 }
 
-fn start_node(cluster: &TestCluster, node: usize) {
-    let output = cluster
-        .run_on_host(&format!("{FAST_CLOCK} hack/node --name {} {node} --start", cluster.cluster_name()));
-    assert_eq!(output.code, 0, "{}", output.stderr);
-}
-
 #[test]
-fn problems_and_outages_are_sent_once() {
-    let cluster = TestCluster::start_with_environment("notify", "--nodes 3", FAST_CLOCK);
+fn ntfy_gets_messages_and_its_url_stays_secret() {
+    let cluster = TestCluster::start_with_environment("notify", "--nodes 1", FAST_CLOCK);
     let ntfy = NtfyServer::start(&cluster);
-    cluster.wait_for_three_voters(1);
-    let leader = cluster.wait_for_leader(1);
-    let (survivor, other) = cluster.two_followers();
-    if survivor != 1 {
-        cluster.copy_kubeconfig_to(survivor);
-    }
 
     let error =
         cluster.expect_failure(1, &format!("kube-config notify http://{}/no/{TOPIC}/x", ntfy.address));
     assert!(error.contains("404") && !error.contains(TOPIC), "{error}");
     assert_eq!(cluster.run(1, "kube-config notify").trim(), "Notifications are off");
-    cluster.run(other, &format!("echo http://{}/{TOPIC} | kube-config notify -", ntfy.address));
+    cluster.run(1, &format!("echo http://{}/{TOPIC} | kube-config notify -", ntfy.address));
     assert_eq!(ntfy.messages(&cluster, "")[0]["title"], "Bramble: test message");
     let status =
         cluster.run(1, &format!("kube-config notify --heartbeat http://{}/beat/trigger", ntfy.address));
@@ -79,46 +67,22 @@ fn problems_and_outages_are_sent_once() {
     assert!(problem["message"].as_str().unwrap().contains("`kubectl "), "{problem}");
     assert_eq!(problem["priority"], 4);
 
-    // The leader has saved what it sent before it sends the next message.
-    cluster.run(1, "kubectl run imageless --image absent --image-pull-policy Never");
-    ntfy.wait_for_message(&cluster, "imageless");
-
-    // The message about the dead leader shows that the new leader has had the time to repeat the first problem.
-    let count_mentions = |cluster: &TestCluster| ntfy.messages(cluster, &format!("node{leader}")).len();
-    let earlier_mentions = count_mentions(&cluster);
-    cluster.run_node_actions(leader, "--kill");
-    cluster.wait_until("a message names the dead leader", |cluster| {
-        (count_mentions(cluster) > earlier_mentions).then_some(())
-    });
-    assert_eq!(ntfy.messages(&cluster, BROKEN_POD).len(), 1);
-
-    cluster.run_node_actions(other, "--kill");
-    cluster.run_node_actions(survivor, "--kill");
-    // With the fast clock, an election on a busy machine can have counted as an outage.
-    let earlier_outages = ntfy.messages(&cluster, "has no leader").len();
-    start_node(&cluster, survivor);
-    ntfy.wait_for_message(&cluster, &format!("node{survivor} finds no leader"));
-    start_node(&cluster, other);
-    ntfy.wait_for_message(&cluster, "has a leader again");
-    cluster.wait_for_success(survivor, &format!("kubectl delete pod {BROKEN_POD} --ignore-not-found"));
+    cluster.wait_for_success(1, &format!("kubectl delete pod {BROKEN_POD} --ignore-not-found"));
     cluster.wait_until("the problem is resolved", |cluster| {
         let messages = ntfy.messages(cluster, BROKEN_POD);
         let mut lines = messages.get(1)?["message"].as_str()?.lines();
         lines.any(|line| line.starts_with("Resolved: ") && line.contains(BROKEN_POD)).then_some(())
     });
-    assert!(ntfy.messages(&cluster, "has no leader").len() <= earlier_outages + 1);
 
     let heartbeats = cluster.run("lan", &format!("curl -fsS 'http://{}/beat/json?poll=1'", ntfy.address));
     assert!(heartbeats.lines().count() > 2, "{heartbeats}");
     drop(ntfy);
-    cluster.wait_for_success(survivor, "kube-config notify | grep 'problem: The heartbeat cannot be sent'");
+    cluster.wait_for_success(1, "kube-config notify | grep 'problem: The heartbeat cannot be sent'");
 
     // An unencrypted Secret would contain the topic in base64, at one of three alignments.
     let spellings = format!("-e {TOPIC} -e Y3JldC10b3Bp -e ZWNyZXQtdG9w -e c2VjcmV0LXRv");
-    assert_eq!(cluster.try_run(survivor, &format!("grep -rl {spellings} /var/lib/bramble/raft")).code, 1);
-    for node in 1..=3 {
-        let log = std::fs::read(cluster.host_directory().join(format!("n{node}.log"))).unwrap();
-        assert!(!String::from_utf8_lossy(&log).contains(TOPIC));
-    }
-    assert_eq!(cluster.run(survivor, "kube-config notify --remove").trim(), "Notifications are off");
+    assert_eq!(cluster.try_run(1, &format!("grep -rl {spellings} /var/lib/bramble/raft")).code, 1);
+    let log = std::fs::read(cluster.host_directory().join("n1.log")).unwrap();
+    assert!(!String::from_utf8_lossy(&log).contains(TOPIC));
+    assert_eq!(cluster.run(1, "kube-config notify --remove").trim(), "Notifications are off");
 }

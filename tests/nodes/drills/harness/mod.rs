@@ -1,0 +1,14 @@
+//! The parts that all drills share.
+
+mod application;
+mod cluster;
+mod owner;
+mod receiver;
+mod run;
+mod runner;
+
+pub use application::Application;
+pub use cluster::DrillCluster;
+pub use run::DrillRun;
+pub use runner::Drill;
+pub(super) use runner::drills;

@@ -1,0 +1,110 @@
+//! Nodes that are lost, drained, removed or full, and clusters without a leader.
+
+use machine_monitor::ProblemKind;
+
+use super::harness::{Application, DrillCluster, DrillRun, drills};
+use super::workloads::break_selector;
+
+drills! {
+    fn power_cuts() { DrillCluster::start("drill-power", "--nodes 3") } run_in_turn {
+        leader_without_power => [NoEndpoints, NodeLost, NoSpareVoter],
+        majority_without_power => [NoLeader],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn unavailable_nodes() { DrillCluster::start("drill-nodes", "--nodes 2") } run_in_turn {
+        forgotten_drain => [NodeCordoned],
+        unplugged_cable => [NodeLost],
+        removed_node => [NodeLost],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn moved_volumes() { DrillCluster::start("drill-moves", "--nodes 2 --disk 1G") } run_in_turn {
+        full_disk => [DiskFull],
+        lasting_drain => [NodeCordoned],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn one_of_three_cards_dies() { DrillCluster::start("drill-dead-card", "--nodes 3") } run_in_turn {
+        dead_card => [NodeLost, NoSpareVoter],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn card_of_the_only_voter_dies() { DrillCluster::start("drill-dead-voter", "--nodes 2") } run_in_turn {
+        dead_voter => [NoLeader],
+    }
+}
+
+/// Does not wait for the pods to end, which they never do on a node without power.
+pub(super) fn drain(drill: &DrillRun<'_>, node: usize) {
+    drill.run(&format!("kubectl cordon node{node}; kubectl delete pods --field-selector spec.nodeName=node{node} --wait=false"));
+}
+
+/// The new leader must neither repeat nor resolve the earlier problem.
+fn leader_without_power(drill: &mut DrillRun<'_>) {
+    let leader = drill.cluster.wait_for_leader(1);
+    drill.deploy(Application::default().with_volume().on_node(leader));
+    break_selector(drill);
+    drill.wait_for_outage();
+    drill.node_actions(leader, "--kill");
+    drill.wait_for_problem(ProblemKind::NodeLost);
+    drill.repair();
+}
+
+/// The remaining node restarts too, so it has to find the URL for notifications without a leader.
+fn majority_without_power(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume().on_node(2));
+    drill.node_actions(1, "--kill");
+    drill.node_actions(2, "--kill");
+    drill.node_actions(3, "--kill --start");
+    // The message about the leader says that the API works again, which is before the pods have started.
+    drill.repair_risk();
+}
+
+fn forgotten_drain(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume().on_node(2));
+    drain(drill, 2);
+    drill.repair();
+}
+
+fn lasting_drain(drill: &mut DrillRun<'_>) {
+    drill.skips("uncordon");
+    forgotten_drain(drill);
+}
+
+fn unplugged_cable(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume().on_node(2));
+    drill.node_actions(2, "--cut");
+    drill.repair();
+}
+
+/// The owner deletes the Node before recovering its volume.
+fn removed_node(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_copy().on_node(2));
+    drill.destroy_node(2);
+    drill.wait_for_outage();
+    drill.run("kubectl delete node node2");
+    drill.assert_problems_stay();
+    drill.repair();
+}
+
+/// Other files use most of the disk, so that the volume fits on the other node.
+fn full_disk(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume().on_node(2));
+    drill.run("kubectl exec deployment/app -- sh -c 'yes | head -c 300000000 > /data/large; sync'");
+    drill.run_on(2, "fallocate -l $(($(df --output=avail -BM /root | tr -dc 0-9) - 40))M /root/filler");
+    drill.repair();
+}
+
+fn dead_card(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_copy().on_node(3));
+    drill.destroy_node(3);
+    drill.repair();
+}
+
+fn dead_voter(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_copy().on_node(1));
+    drill.cluster.wait_for_learner(2);
+    drill.destroy_node(1);
+    drill.repair_risk();
+}
