@@ -357,9 +357,15 @@ node_pid() {
 
 # mount_disk I: creates the file system of the node's disk, if the cluster's nodes have disks of limited size, and mounts it.
 mount_disk() {
-  local image="$LAB/n$1/disk.img"
+  local image="$LAB/n$1/disk.img" device
   mkdir -p "$LAB/n$1/disk"
-  if [ -z "$DISK_SIZE" ] || mountpoint -q "$LAB/n$1/disk"; then return; fi
+  if [ -z "$DISK_SIZE" ]; then return; fi
+  if device=$(findmnt -n -o SOURCE --mountpoint "$LAB/n$1/disk"); then
+    if ! grep -qsvx 0 "/sys/fs/ext4/${device#/dev/}/errors_count"; then return; fi
+    # A card repairs its file system at the boot too. The exit code 1 means that errors were corrected.
+    umount "$LAB/n$1/disk"
+    e2fsck -fy "$image" >>"$LAB/n$1.log" 2>&1 || [ $? = 1 ]
+  fi
   if [ ! -e "$image" ]; then
     truncate -s "$DISK_SIZE" "$image.new"
     mkfs.ext4 -q -F -m 0 "$image.new"

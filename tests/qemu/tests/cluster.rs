@@ -67,6 +67,58 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     Ok(())
 }
 
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_failed_card_gives_up_its_pod_and_its_volume() -> Result<()> {
+    let switch = VirtualSwitch::new()?;
+    // Other numbers than in the test above give the guests their own files.
+    let mut master = create_node(&switch, X86_BOARD, 3, "master")?;
+    let mut worker = create_node(&switch, X86_BOARD, 4, "worker 10.9.0.3")?;
+    let result = check_failed_card(&mut master, &mut worker);
+    let result = with_output_on_error(
+        result,
+        &mut worker,
+        "grep ext4 /proc/mounts; journalctl -b --no-pager | tail -n 40",
+    );
+    with_output_on_error(result, &mut master, "kube-config info; kubectl describe pods | tail -n 30")
+}
+
+fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
+    const READ_TAINTS: &str = "kubectl get node node4 -o jsonpath='taints=({.spec.taints[*].effect})'";
+    boot_cards([master, worker])?;
+    master.wait_for_success(
+        "kubectl get node/node4 serviceaccount/default && kubectl cordon node3",
+        WAIT_TIMEOUT,
+    )?;
+    load_hello_image(master)?;
+    load_hello_image(worker)?;
+    let mut objects = pod_and_claim();
+    let (spec, labels) = (&objects["items"][1]["spec"], json!({"app": "writer"}));
+    objects["items"][1] = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "writer"}, "spec": {
+        "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels},
+            "spec": {"containers": spec["containers"], "volumes": spec["volumes"]}}}});
+    master.write_file("/root/objects.json", &objects.to_string())?;
+    master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
+    let first_line = wait_for_line_of_this_boot(worker)?;
+    master.run_successfully("kubectl uncordon node3", WAIT_TIMEOUT)?;
+
+    let fail_card =
+        "sync && mount -o remount,errors=remount-ro /var && echo worn >/sys/fs/ext4/vda4/trigger_fs_error";
+    worker.run_successfully(&format!("{fail_card} && grep emergency_ro /proc/mounts"), MINUTE)?;
+    master.wait_for_output(READ_TAINTS, "taints=(NoSchedule)", 3 * MINUTE)?;
+    worker.run_successfully("systemctl restart bramble", 3 * MINUTE)?;
+    let move_volume = "kube-config volume move default/data node3";
+    let info = master.wait_for_output("kube-config info --json", move_volume, 3 * MINUTE)?;
+    assert!(info.contains("/dev/vda4"), "{info}");
+    master.run_successfully(move_volume, WAIT_TIMEOUT)?;
+    wait_for_line_of_this_boot(master)?;
+    master.wait_for_output("kubectl logs writer-0", &first_line, 3 * MINUTE)?;
+
+    worker.reboot()?;
+    master.wait_for_output(READ_TAINTS, "taints=()", WAIT_TIMEOUT)?;
+    worker.wait_for_count("cat /sys/fs/ext4/vda4/errors_count", 0, MINUTE)
+}
+
 fn boot_cards(mut guests: [&mut Guest; 2]) -> Result<()> {
     guests.iter_mut().try_for_each(|guest| guest.power_on())?;
     for guest in guests {

@@ -117,11 +117,10 @@ impl DataDirectory {
         let Some(DiskMarker { uuid, .. }) = self.read_marker_below_mount()? else {
             return Ok(DataLocation::Local);
         };
-        let has_stopped = |option: &str| matches!(option, "emergency_ro" | "shutdown");
         let is_connected = Path::new("/sys/dev/block").join(mount.device_number).exists();
         let state = if mount.file_system_type == "ext4" && !is_connected {
             DiskState::Failed { reason: "it was disconnected" }
-        } else if mount.is_read_only() || mount.superblock_options.split(',').any(has_stopped) {
+        } else if mount.is_read_only() || mount.has_stopped_after_error() {
             DiskState::Failed { reason: "it can no longer be written" }
         } else {
             match DiskMarker::read(&self.path) {

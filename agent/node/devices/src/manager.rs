@@ -97,7 +97,8 @@ impl DeviceManager {
             return Ok(());
         }
         let path = self.assignments_path(uid);
-        sys::ignore_missing(tokio::fs::remove_file(&path).await).map_err(file_error("remove", &path))?;
+        let removal = sys::ignore_missing(tokio::fs::remove_file(&path).await).map(drop);
+        sys::ignore_disk_failure(removal).map_err(file_error("remove", &path))?;
         self.table.send_modify(|table| drop(table.assignments.remove(uid)));
         Ok(())
     }

@@ -498,7 +498,8 @@ pub fn unmount_all(dir: &PodDir) -> io::Result<()> {
     for name in ["ready", "claims", "volumes"] {
         let directory = dir.path().join(name);
         sys::unmount_below(&directory)?;
-        sys::remove_tree(&directory)?;
+        // A pod has to end also on a failed disk, or its StatefulSet would never replace it.
+        sys::ignore_disk_failure(sys::remove_tree(&directory))?;
     }
     Ok(())
 }

@@ -9,11 +9,13 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, ignore_missing, is_mount_point, list_directory};
@@ -40,6 +42,8 @@ pub struct VolumeDirectories {
     /// The name of `provisioned_dir` in the API, which is the same for all nodes. Earlier versions stored the volumes
     /// there even if the node had another data directory.
     nominal_dir: PathBuf,
+    /// The directories of ended pods whose links to volumes could not be deleted, because the disk has failed.
+    ended_pods: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 impl VolumeDirectories {
@@ -49,6 +53,7 @@ impl VolumeDirectories {
             membership: String::new(),
             provisioned_dir: state_dir.join("volumes"),
             nominal_dir: LOCAL_VOLUMES_DIR.into(),
+            ended_pods: Arc::default(),
         }
     }
 
@@ -206,10 +211,18 @@ impl VolumeDirectories {
         self.pods_using(path).any(|pod| pod != pod_dir)
     }
 
+    /// Must be called after all containers of a pod have ended and its volumes were unmounted.
+    pub fn release_pod(&self, pod_dir: &Path) {
+        if pod_dir.join("claims").exists() {
+            self.ended_pods.lock().insert(pod_dir.to_owned());
+        }
+    }
+
     /// Returns the directories of the pods that have a link to a volume. Each has the UID of its pod as its name.
     pub fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
         let leads_to_volume = move |link: PathBuf| fs::read_link(link).is_ok_and(|target| target == path);
         let pods = list_directory(&self.state_dir.join("pods")).into_iter();
+        let pods = pods.filter(|pod| !self.ended_pods.lock().contains(pod));
         pods.filter(move |pod| list_directory(&pod.join("claims")).into_iter().any(leads_to_volume))
     }
 
@@ -265,7 +278,7 @@ fn create_volume_directory(path: &Path) -> io::Result<()> {
     // Like in k3s, any user in any container may write, and a new parent directory keeps out the node's other users.
     let parent = path.parent().unwrap_or(path);
     fs::create_dir_all(parent.parent().unwrap_or(parent))?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    sys::create_private_directory(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
     // After a power cut, a record without its directory would keep the pod waiting.
     path.ancestors().take(3).try_for_each(|directory| File::open(directory)?.sync_all())

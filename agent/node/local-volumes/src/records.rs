@@ -1,6 +1,7 @@
 //! The file that says which data the directory of a volume has. It has a checksum and a second copy.
 
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -15,7 +16,7 @@ use crate::error::LocalVolumeError;
 const HISTORIES_DIR: &str = "epochs";
 
 /// Tells a directory from another one that is created at its path later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct FileIdentity {
     inode: u64,
     birth_time: Option<SystemTime>,
@@ -27,6 +28,10 @@ impl FileIdentity {
             .ok()
             .map(|metadata| Self { inode: metadata.ino(), birth_time: metadata.created().ok() })
     }
+}
+
+pub(crate) fn hash_file_identity(path: &Path) -> Option<u64> {
+    Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(FileIdentity::read(path)?))
 }
 
 /// Earlier versions read and write only the first two fields.

@@ -16,7 +16,6 @@ mod former_data;
 pub(crate) mod restored_files;
 
 use std::fs::{self, File};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,7 +29,7 @@ use crate::directories::{VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
 use crate::guards::VolumeGuards;
 use crate::quota;
-use crate::records::RecordFile;
+use crate::records::{RecordFile, hash_file_identity};
 use crate::retention_file::{DELETED_COPY_SUFFIX, DELETED_SUFFIX};
 use crate::scratch::ScratchDirectory;
 
@@ -72,7 +71,7 @@ pub(crate) fn summarize_names(names: &[impl AsRef<str>]) -> String {
 
 pub(crate) fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVolumeError> {
     let rename = || {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(target.parent().unwrap_or(target))?;
+        sys::create_private_directory(target.parent().unwrap_or(target))?;
         fs::rename(source, target)?;
         target
             .ancestors()
@@ -117,7 +116,7 @@ impl VolumeFiles<'_> {
 
     pub(crate) fn discard_sent_versions(&self) -> Result<(), LocalVolumeError> {
         let path = self.sent_versions_path();
-        ignore_missing(fs::remove_file(&path)).map(drop).map_err(file_error(&path))
+        sys::ignore_disk_failure(ignore_missing(fs::remove_file(&path)).map(drop)).map_err(file_error(&path))
     }
 
     pub(crate) fn new_scratch_directory(&self) -> ScratchDirectory {
@@ -333,6 +332,10 @@ impl VolumeStorage for VolumeFiles<'_> {
         }
         self.put_aside(self.directory, ".moved")?
             .map_or(Ok(()), |path| self.directories.delete_directory(&path))
+    }
+
+    fn identify_unwritable_directory(&self, error: &LocalVolumeError) -> Option<u64> {
+        sys::is_disk_failure(error).then(|| hash_file_identity(self.directory))?
     }
 
     fn new_generation_id(&self) -> u64 {

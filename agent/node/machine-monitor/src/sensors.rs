@@ -6,9 +6,10 @@ use std::path::Path;
 
 use boot_slots::Slot;
 use nix::libc;
-use rustix::fs::StatVfsMountFlags;
 use serde::{Deserialize, Serialize};
 use sys::list_directory;
+
+use crate::disks::{MountedDisk, list_mounted_disks};
 
 /// An eMMC chip should be replaced from this part of its life time, in percent.
 const WORN_PERCENT: u8 = 90;
@@ -40,9 +41,27 @@ pub struct StorageHealth {
     /// Whether the agent cannot write its state. The kernel protects a file system in this way after an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_read_only: Option<bool>,
+    /// The file systems that have errors or refuse writes. Older agents report only the two values above.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub faulty_disks: Option<Vec<MountedDisk>>,
 }
 
 impl StorageHealth {
+    /// The errors of an older agent belong to a disk without a name.
+    pub fn list_faulty_disks(&self) -> Vec<MountedDisk> {
+        self.faulty_disks.clone().unwrap_or_else(|| {
+            let (errors, is_read_only) =
+                (self.file_system_errors.unwrap_or(0), self.is_read_only == Some(true));
+            let disk = MountedDisk {
+                errors,
+                is_read_only,
+                has_data_directory: is_read_only,
+                ..MountedDisk::default()
+            };
+            Vec::from_iter(Some(disk).filter(is_faulty))
+        })
+    }
+
     /// Whether an eMMC chip has nearly reached the end of its life time.
     pub fn is_worn_out(&self) -> bool {
         self.used_life_percent.is_some_and(|percent| percent >= WORN_PERCENT)
@@ -137,6 +156,10 @@ pub(crate) fn is_clock_synchronized() -> Option<bool> {
     (result >= 0).then_some(clock.maxerror < 16_000_000)
 }
 
+fn is_faulty(disk: &MountedDisk) -> bool {
+    disk.errors > 0 || disk.is_read_only
+}
+
 pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> StorageHealth {
     let disks = list_directory(&system_root.join("sys/block"));
     let read_disk_values = |name: &str| {
@@ -151,6 +174,7 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
     let file_systems = list_directory(&system_root.join("sys/fs/ext4"));
     let error_counts =
         file_systems.iter().filter_map(|fs| read_text(&fs.join("errors_count"))?.parse::<u64>().ok());
+    let mounted_disks = list_mounted_disks(system_root, data_dir);
     StorageHealth {
         // 1 means up to 10 %, and 11 more than 100 %. 0 means that the chip does not report it.
         used_life_percent: read_disk_values("life_time")
@@ -161,9 +185,12 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
             .filter(|level| *level > 0)
             .map(|level| level > 1),
         file_system_errors: error_counts.reduce(u64::saturating_add),
-        is_read_only: rustix::fs::statvfs(data_dir)
-            .ok()
-            .map(|file_system| file_system.f_flag.contains(StatVfsMountFlags::RDONLY)),
+        is_read_only: mounted_disks
+            .iter()
+            .flatten()
+            .find(|disk| disk.has_data_directory)
+            .map(|disk| disk.is_read_only),
+        faulty_disks: mounted_disks.map(|disks| disks.into_iter().filter(is_faulty).collect()),
     }
 }
 
@@ -241,13 +268,20 @@ mod tests {
             ("sys/block/mmcblk0/device/life_time", "0x02 0x0b\n"),
             ("sys/block/mmcblk0/device/pre_eol_info", "0x02\n"),
             ("sys/fs/ext4/mmcblk0p4/errors_count", "3\n"),
+            ("proc/self/mountinfo", "1 0 179:4 / / rw - ext4 /dev/root rw,emergency_ro\n"),
             ("sys/fs/ext4/features/lazy_itable_init", "supported\n"),
         ]);
         let expected = StorageHealth {
             used_life_percent: Some(110),
             are_spare_blocks_low: Some(true),
             file_system_errors: Some(3),
-            is_read_only: Some(false),
+            is_read_only: Some(true),
+            faulty_disks: Some(vec![MountedDisk {
+                has_system: true,
+                has_data_directory: true,
+                is_read_only: true,
+                ..MountedDisk::default()
+            }]),
         };
         assert_eq!(read_storage_health(root.path(), root.path()), expected);
         let missing = root.path().join("missing");

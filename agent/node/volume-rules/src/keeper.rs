@@ -90,6 +90,11 @@ pub trait VolumeStorage {
     /// After a power cut, no part of the directory may be left at its path.
     fn delete_directory(&self) -> Result<(), Self::Error>;
     fn new_generation_id(&self) -> u64;
+    /// Returns `None` unless `error` says that the disk has failed. The number is the same after a restart of the agent,
+    /// and differs for any other directory.
+    fn identify_unwritable_directory(&self, _error: &Self::Error) -> Option<u64> {
+        None
+    }
 }
 
 /// The last snapshot number that this process has used for a volume.
@@ -187,8 +192,22 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
         let snapshot = self.take_snapshot_number(&mut record);
         let history = record.history.in_cluster(self.cluster).at_snapshot(snapshot);
         record.history = if is_last { history.clone() } else { history.clone().in_use() };
-        self.write_if_changed(old_record.as_ref(), &record)?;
-        Ok(history)
+        let Err(error) = self.write_if_changed(old_record.as_ref(), &record) else { return Ok(history) };
+        let id = self.storage.identify_unwritable_directory(&error).ok_or(error)?;
+        let record = old_record.unwrap_or_else(|| {
+            DirectoryRecord::new(
+                DataHistory::default().with_generation(id, volume.placement.epoch, "").in_use(),
+            )
+        });
+        Ok(self.begin_unrecorded_copy(record))
+    }
+
+    /// All copies from a failed disk get the last number that the record has reserved. No earlier copy has a higher number,
+    /// and a disk that works again reserves new numbers. The directory stays in use, so a move does not delete it.
+    fn begin_unrecorded_copy(&mut self, record: DirectoryRecord) -> DataHistory {
+        self.snapshots.0 = None;
+        let history = record.history.in_cluster(self.cluster);
+        if history.is_in_use() { history.at_snapshot(record.reserved_snapshot) } else { history }
     }
 
     /// Makes room for a copy with this history, or refuses it.

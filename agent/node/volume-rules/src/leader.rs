@@ -24,6 +24,10 @@ pub trait TransferCluster {
     fn now(&self) -> u64;
     fn find_volume(&self, name: &str) -> Option<LocalVolume>;
     fn is_node_ready(&self, node: &str) -> bool;
+    /// Such a node is ready and can send its volumes, but cannot run their pods.
+    fn has_failed_disk(&self, _node: &str) -> bool {
+        false
+    }
     /// Returns this volume and the local volumes that pods use together with it, sorted by name.
     fn list_application(&self, volume: &LocalVolume) -> Vec<LocalVolume>;
     /// Returns why the pods of these volumes would not run again after the volumes have changed to `node`.
@@ -172,7 +176,9 @@ fn explain_failed_node(transfer: &VolumeTransfer, cluster: &dyn TransferCluster)
         return Some(format!("the node {node} is not ready"));
     }
     let mut lost_nodes = old_nodes.filter(|_| transfer.kind == TransferKind::AutomaticRecovery);
-    lost_nodes.find(|node| cluster.is_node_ready(node)).map(|node| format!("the node {node} has returned"))
+    lost_nodes
+        .find(|node| cluster.is_node_ready(node) && !cluster.has_failed_disk(node))
+        .map(|node| format!("the node {node} has returned"))
 }
 
 /// Whether a transfer that is just beginning may take a further volume.
@@ -238,6 +244,11 @@ fn lead_transfer(
             request.warning = cluster.explain_obstacle(&names, &transfer.node);
         }
         TransferStep::Activate => {}
+        TransferStep::Release
+            if transfer.volumes.iter().any(|part| cluster.has_failed_disk(&part.from.node)) =>
+        {
+            return LeaderAction::write(request.keep_old_directory("its disk has failed"));
+        }
         TransferStep::Release => {
             if let Some(reason) = lateness.or_else(|| explain_failed_node(transfer, cluster)) {
                 return LeaderAction::write(request.keep_old_directory(&reason));

@@ -29,7 +29,9 @@ pub use files::atomic_file::{
 pub use files::directory_watch::DirectoryWatch;
 pub use files::disk_usage::{DiskUsage, measure_disk_usage};
 pub use files::disk_usage_cache::DiskUsageCache;
+pub use files::failed_disk::{ignore_disk_failure, is_disk_failure};
 pub use files::missing::{ignore_missing, list_directory};
+pub use files::private_directory::create_private_directory;
 pub use files::remove_tree::remove_tree;
 pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack, write_dirty_pages};
 pub use low_priority::{NormalPriority, run_at_low_priority, spawn_at_low_priority};

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use store::{DiskWriteFailure, StoreStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -12,7 +12,6 @@ use crate::health::fault_registry::FaultRegistry;
 
 /// A busy SD card can take several seconds for a write.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);
-const COMMIT_CHECK: &str = "commit";
 
 /// Keeps the faults of the store up to date, until it stops.
 pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, faults: FaultRegistry) {
@@ -23,22 +22,30 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
         let halt =
             current.halt_reason.map(|reason| format!("this node's replica is no longer updated: {reason}"));
         faults.set(
-            "replica",
-            halt.map(|text| NodeFault::with_log_remedy("replica", FaultImpact::Writes, text)),
+            ProblemKind::ReplicaHalted,
+            halt.map(|text| {
+                NodeFault::with_log_remedy(ProblemKind::ReplicaHalted, FaultImpact::Writes, text)
+            }),
         );
-        faults.set("disk", current.disk_error.as_ref().and_then(disk_fault));
+        faults.set(ProblemKind::DiskWriteFailed, current.disk_error.as_ref().and_then(disk_fault));
         let is_waiting =
             current.leading && current.last_index > current.committed && current.disk_error.is_none();
         if !is_waiting || waiting.is_none_or(|(committed, _)| committed != current.committed) {
-            faults.clear(COMMIT_CHECK);
+            faults.clear(ProblemKind::CommitFailed);
             waiting = is_waiting.then(|| (current.committed, Instant::now()));
         }
         let report_stall = async {
             if let Some((_, since)) = waiting {
                 sleep_until(since + COMMIT_STALL_TIMEOUT).await;
                 let message = "writes hang, because a majority of the voters does not save them";
-                let remedy = "look for errors of the cards with `kube-config check` on the voters";
-                faults.record(NodeFault::new(COMMIT_CHECK, FaultImpact::Writes, message, remedy));
+                let remedy = Remedy::new()
+                    .inspect("Look for disk errors, also on the other voters", "kube-config check");
+                faults.record(NodeFault::new(
+                    ProblemKind::CommitFailed,
+                    FaultImpact::Writes,
+                    message,
+                    remedy,
+                ));
             }
             std::future::pending().await
         };
@@ -52,9 +59,9 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
 /// A full disk is reported by `store_space`.
 fn disk_fault(error: &DiskWriteFailure) -> Option<NodeFault> {
     let message = format!("this node cannot write the cluster's state ({})", error.message);
-    let remedy = "look for errors of its card with `kube-config check`";
+    let remedy = Remedy::new().inspect("Look for errors of its disk", "kube-config check");
     (error.kind != ErrorKind::StorageFull)
-        .then(|| NodeFault::new("disk", FaultImpact::Writes, message, remedy))
+        .then(|| NodeFault::new(ProblemKind::DiskWriteFailed, FaultImpact::Writes, message, remedy))
 }
 
 #[cfg(test)]

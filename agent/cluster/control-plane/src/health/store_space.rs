@@ -132,6 +132,10 @@ fn quota_fault(space: StoreSpace) -> Option<NodeFault> {
 }
 
 fn disk_fault(status: &StoreStatus) -> Option<NodeFault> {
+    // `store_faults` reports a disk that has failed. Deleting files would not help.
+    if status.disk_error.as_ref().is_some_and(|error| error.kind != std::io::ErrorKind::StorageFull) {
+        return None;
+    }
     let (impact, message) = match (status.majority_disk_space, status.disk_space) {
         (Some(DiskSpace::Unwritable), _) => {
             (FaultImpact::Writes, "the disks of the voters are full or fail, so all writes are refused")

@@ -7,6 +7,7 @@
 //!
 //! Only pods that another node can take are evicted within seconds. All others stay as long as upstream.
 
+pub(crate) mod evacuation;
 pub(crate) mod replacement;
 
 use std::time::Duration;
@@ -106,6 +107,7 @@ fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
         outcome.writes.extend(update_node_taints(node, silent_start.is_some(), cx));
     }
     evict_pods(node, silent_start, &pods, cx, &mut outcome);
+    evacuation::evacuate_node(node, &pods, cx, &mut outcome);
     if silent_start.is_some() && !outcome.writes.is_empty() {
         // The node may only seem to be silent because the watch of the leases lags.
         outcome
@@ -198,6 +200,10 @@ fn evict_pods(
             continue;
         };
         let is_outage = [NOT_READY_TAINT, UNREACHABLE_TAINT].contains(&taint.key.as_str());
+        // An eviction cannot help against a fault that all nodes share.
+        if taint.key == NOT_READY_TAINT && !cx.cluster.nodes.all().any(is_node_ready) {
+            continue;
+        }
         for p in pods {
             let Some(toleration_period) =
                 toleration_period_of_pod(p, taint, default_period, silent_start.is_some())

@@ -1,6 +1,6 @@
 //! Taints that the node lifecycle controller sets.
 
-use api_client::node::node_condition;
+use api_client::node::{failed_self_test, node_condition};
 use api_client::taints::{
     DISK_PRESSURE_TAINT, MEMORY_PRESSURE_TAINT, NETWORK_UNAVAILABLE_TAINT, NO_EXECUTE, NO_SCHEDULE,
     NOT_READY_TAINT, PID_PRESSURE_TAINT, UNREACHABLE_TAINT, UNSCHEDULABLE_TAINT,
@@ -30,6 +30,8 @@ pub(crate) fn update_managed_taints(
     });
     let managed_taints = key.into_iter().flat_map(|key| [(key, NO_SCHEDULE), (key, NO_EXECUTE)]);
     let managed_taints: Vec<_> = managed_taints
+        // An older leader removes this taint after a rollback, which it would not do with a taint of a new name.
+        .chain(failed_self_test(node).map(|_| (NOT_READY_TAINT, NO_SCHEDULE)))
         .chain(is_cordoned.then_some((UNSCHEDULABLE_TAINT, NO_SCHEDULE)))
         .chain(condition_taints.map(|(_, key)| (key, NO_SCHEDULE)))
         .collect();

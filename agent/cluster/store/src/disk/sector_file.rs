@@ -9,7 +9,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
@@ -31,6 +31,8 @@ const MAX_RESERVED_BYTES: u64 = 1 << 20;
 
 pub(crate) struct SectorFile {
     file: File,
+    /// Set while the file could be opened only for reading. Each write then tries to open the file again.
+    read_only_path: Option<PathBuf>,
     /// The last bytes of the data, from the beginning of their sector. The next write contains them again. Only
     /// logs of earlier versions end within a sector.
     partial_sector: Vec<u8>,
@@ -47,14 +49,31 @@ impl SectorFile {
     pub(crate) fn open(path: &Path, end: u64) -> io::Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
-        let file = options.custom_flags(O_DSYNC).open(path)?;
+        Self::from_file(options.custom_flags(O_DSYNC).open(path)?, end)
+    }
+
+    /// Opens an existing file also on a read-only disk, because the node has to start to hand over its pods and volumes.
+    pub(crate) fn open_existing(path: &Path, end: u64) -> io::Result<Self> {
+        Self::open(path, end).or_else(|_| {
+            Ok(Self { read_only_path: Some(path.to_owned()), ..Self::from_file(File::open(path)?, end)? })
+        })
+    }
+
+    fn from_file(file: File, end: u64) -> io::Result<Self> {
         let sector_start = end - end % SECTOR_BYTES;
         let mut partial_sector = vec![0; (end - sector_start) as usize];
         file.read_exact_at(&mut partial_sector, sector_start)?;
         // Some file systems cannot do this. They use the page cache.
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::DIRECT);
         let length = file.metadata()?.len();
-        Ok(Self { allocated_length: allocated_length(&file)?, file, partial_sector, end, length })
+        Ok(Self {
+            allocated_length: allocated_length(&file)?,
+            file,
+            read_only_path: None,
+            partial_sector,
+            end,
+            length,
+        })
     }
 
     /// How much can be written without further disk space.
@@ -78,6 +97,9 @@ impl SectorFile {
     /// Writes these bytes after the data. They belong to the data after a call of [`Self::advance`]. Until
     /// then, the next write replaces them.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some(path) = &self.read_only_path {
+            *self = Self::open(path, self.end)?;
+        }
         let data_end = (self.end + bytes.len() as u64).next_multiple_of(SECTOR_BYTES);
         if data_end <= self.length {
             return self.write_up_to(bytes, data_end);

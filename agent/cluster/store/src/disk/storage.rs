@@ -112,7 +112,8 @@ impl DiskStorage {
             if loaded.is_log_outdated {
                 disk.start_log(loaded.state.base, &[], false)?;
             } else if let Some(end) = loaded.log {
-                disk.log = Some(LogFile { file: SectorFile::open(&dir.join(LOG), end.next_offset)?, end });
+                disk.log =
+                    Some(LogFile { file: SectorFile::open_existing(&dir.join(LOG), end.next_offset)?, end });
                 disk.is_sealed = false;
             }
             Ok(())
@@ -410,6 +411,8 @@ fn inject_fault(injector: &Option<DiskFaultInjector>, operation: DiskOperation) 
 fn lock_directory(dir: &Path) -> Result<File, StoreOpenError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
+    // The lock also works on a disk that has become read-only.
+    let file = file.or_else(|error| File::open(&path).map_err(|_| error));
     let file = file.map_err(|source| StoreOpenError::Io { path: path.clone(), source })?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),

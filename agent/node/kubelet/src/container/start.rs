@@ -135,6 +135,10 @@ fn write_etc_files(
     let files = [("hosts", hosts), ("resolv.conf", resolv_conf), ("hostname", format!("{hostname}\n"))];
     std::fs::create_dir_all(dir.path().join("etc")).map_err(PodSandboxError::CreateDirectory)?;
     for (name, text) in files {
+        // After a restart of the agent, a running pod has to continue also on a read-only disk.
+        if std::fs::read(dir.etc_file(name)).is_ok_and(|content| content == text.as_bytes()) {
+            continue;
+        }
         // Overwrite the file instead of replacing it, because a container may have mounted it.
         let result = std::fs::write(dir.etc_file(name), text);
         result.map_err(|source| PodSandboxError::WriteFile { name, source })?;

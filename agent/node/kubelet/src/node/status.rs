@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::node::{DISK_FAILED_REASON, SELF_TEST_FAILED_CONDITION};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use csi::CsiManager;
 use devices::{DeviceCapacity, DeviceCounts};
@@ -57,12 +58,20 @@ pub enum NodeRegistration {
     Deleted,
 }
 
+/// Why a node cannot start any pod. The text is the cause.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub enum SelfTestFailure {
+    Disk(String),
+    PodStart(String),
+}
+
 /// Keeps the Node object in the API up to date.
 pub struct NodeStatusUpdater {
     pub config: Arc<KubeletConfig>,
     pub client: ApiClient,
     /// Whether the network and the runtime work, or why not.
     pub ready: watch::Receiver<Result<(), ErrorMessage>>,
+    pub self_test_failure: watch::Receiver<Option<SelfTestFailure>>,
     /// Provides the list of images in the Node's status.
     pub runtime: Arc<dyn runtime::ContainerRuntime>,
     pub pressure: watch::Receiver<NodePressure>,
@@ -97,6 +106,7 @@ impl NodeStatusUpdater {
                 () = tokio::time::sleep(pause) => {}
                 result = self.ready.changed() => if result.is_err() { return },
                 result = self.pressure.changed() => if result.is_err() { return },
+                Ok(()) = self.self_test_failure.changed() => {}
                 Ok(()) = self.volumes_in_use.changed() => {}
                 Ok(()) = self.device_capacity.changed() => {}
             }
@@ -222,12 +232,13 @@ impl NodeStatusUpdater {
         let internal_addresses = self.config.current_addresses().into_iter();
         let internal_addresses = internal_addresses.map(|ip| node_address("InternalIP", &ip.to_string()));
         let addresses = internal_addresses.chain([node_address("Hostname", &self.config.hostname)]).collect();
+        let failure = self.self_test_failure.borrow().clone();
         let port = DaemonEndpoint { port: self.config.port.into() };
         NodeStatus {
             addresses: Some(addresses),
             allocatable: Some(allocatable.to_resource_list(&machine_info, self.config.max_pods)),
             capacity: Some(allocatable::capacity_list(&machine_info, self.config.max_pods)),
-            conditions: Some(node_conditions(current_status, pressure, readiness)),
+            conditions: Some(node_conditions(current_status, pressure, readiness, failure)),
             daemon_endpoints: Some(NodeDaemonEndpoints { kubelet_endpoint: Some(port) }),
             features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
             images: Some(self.reported_images().await),
@@ -328,6 +339,7 @@ fn node_conditions(
     current_status: &NodeStatus,
     pressure: &NodePressure,
     readiness: Result<(), NotReady>,
+    self_test_failure: Option<SelfTestFailure>,
 ) -> Vec<NodeCondition> {
     let ready_condition = match readiness {
         Ok(()) => (true, "KubeletReady", "kubelet is posting ready status".to_owned()),
@@ -339,7 +351,16 @@ fn node_conditions(
         let (reason, message) = condition.describe(has_pressure);
         (condition.name(), (has_pressure, reason, message.to_owned()))
     });
-    let conditions = pressure_conditions.chain([("Ready", ready_condition)]);
+    // A node that has never failed has only upstream's conditions.
+    let has_failed_before =
+        current_status.conditions.iter().flatten().any(|c| c.type_ == SELF_TEST_FAILED_CONDITION);
+    let self_test = match self_test_failure {
+        Some(SelfTestFailure::Disk(cause)) => Some((true, DISK_FAILED_REASON, cause)),
+        Some(SelfTestFailure::PodStart(cause)) => Some((true, "PodStartFailed", cause)),
+        None => has_failed_before.then(|| (false, "NoFailure", "the node can start pods".to_owned())),
+    };
+    let self_test = self_test.map(|condition| (SELF_TEST_FAILED_CONDITION, condition));
+    let conditions = pressure_conditions.chain(self_test).chain([("Ready", ready_condition)]);
     let conditions = conditions.map(|(kind, (is_true, reason, message))| {
         let status = if is_true { "True" } else { "False" };
         let unchanged_condition =
@@ -490,7 +511,8 @@ mod tests {
     #[test]
     fn conditions_report_problems_and_keep_transition_times() {
         let not_ready = NotReady { reason: "KubeletNotReady", message: "network is not up".into() };
-        let first_conditions = node_conditions(&NodeStatus::default(), &NodePressure::new(), Err(not_ready));
+        let first_conditions =
+            node_conditions(&NodeStatus::default(), &NodePressure::new(), Err(not_ready), None);
         assert_eq!(find_condition(&first_conditions, "Ready").status, "False");
         assert_eq!(find_condition(&first_conditions, "Ready").message.as_deref(), Some("network is not up"));
         let mut old_status = NodeStatus { conditions: Some(first_conditions), ..NodeStatus::default() };
@@ -499,7 +521,7 @@ mod tests {
             condition.last_transition_time = Some(long_ago.clone());
         }
         let pressure = NodePressure::from([PressureCondition::Disk]);
-        let second_conditions = node_conditions(&old_status, &pressure, Ok(()));
+        let second_conditions = node_conditions(&old_status, &pressure, Ok(()), None);
         assert_ne!(find_condition(&second_conditions, "Ready").last_transition_time, Some(long_ago.clone()));
         assert_eq!(find_condition(&second_conditions, "MemoryPressure").last_transition_time, Some(long_ago));
         assert_eq!(find_condition(&second_conditions, "DiskPressure").status, "True");

@@ -48,8 +48,9 @@ pub async fn tear_down_pod(
     if let Some(directory) = ExposedPodDir::of_pod(node, uid) {
         directory.remove().await.map_err(PodTeardownError::ExposedVolumes)?;
     }
-    let dir = dir.clone();
-    sys::run_blocking(move || volumes::unmount_all(&dir)).await.map_err(PodTeardownError::Volumes)?;
+    let (dir, directories) = (dir.clone(), node.local_volumes.directories.clone());
+    let unmount = move || volumes::unmount_all(&dir).map(|()| directories.release_pod(dir.path()));
+    sys::run_blocking(unmount).await.map_err(PodTeardownError::Volumes)?;
     if let Some(cgroup) = cgroup
         && let Err(error) = node.runtime.remove_cgroup(cgroup).await
     {

@@ -61,11 +61,11 @@ fn bind_mount_subpath(target: &OwnedFd, mount_point: &Path) -> io::Result<()> {
 pub fn remove_subpath_mount(mount_point: &Path) -> io::Result<()> {
     sys::isolate_from_host_mounts(mount_point)?;
     unmount_all_at(mount_point)?;
-    match fs::remove_file(mount_point) {
+    sys::ignore_disk_failure(match fs::remove_file(mount_point) {
         Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir(mount_point),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
-    }
+    })
 }
 
 /// Opens the target of a subPath and creates missing directories. Links must not lead out of the volume.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine_monitor::{ObjectFault, ObjectFaultReporter};
+use machine_monitor::{ObjectFault, ObjectFaultReporter, PhysicalTask, ProblemKind, Remedy, RemedyCommand};
 use sys::format_error_chain;
 use volume_rules::LocalVolume;
 
@@ -20,6 +20,8 @@ const MAX_FAULT_DELAY: Duration = Duration::from_secs(600);
 const MIN_OVERDUE_DELAY: Duration = Duration::from_secs(3600);
 /// How often a damaged copy is checked for its repair.
 const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+const CLAIM_KIND: &str = "PersistentVolumeClaim";
+const CHOOSE_NODE: &str = "To use another node, name it in the claim's annotation bramble.io/copy-node";
 
 pub(super) enum CopyFault<'a> {
     NoNode,
@@ -46,63 +48,64 @@ impl CopyFault<'_> {
     fn describe(&self, volume: &LocalVolume) -> Option<ObjectFault> {
         let (claim, node) = (&volume.claim, volume.copy_node.as_deref().unwrap_or_default());
         let ((namespace, name), own_node) = (claim.split_once('/')?, &volume.placement.node);
-        let annotate = format!("kubectl -n {namespace} annotate --overwrite pvc {name}");
+        let correct_claim = |remedy: Remedy, text| remedy.correct_object(text, CLAIM_KIND, namespace, name);
+        let list_volumes = |text| Remedy::new().inspect(text, "kube-config volume list");
         let risk = format!("If {own_node} fails, the changes since the last copy are lost.");
-        let (reason, explanation, next_step) = match self {
+        let (kind, explanation, remedy) = match self {
             Self::NoNode => (
-                "CopyHasNoNode",
+                ProblemKind::CopyHasNoNode,
                 format!("The volume {claim} gets no copies, because no other node can keep them."),
-                format!(
-                    "Add a node, or name one with `{annotate} bramble.io/copy-node=NODE`. To go without copies, run \
-                     `{annotate} bramble.io/copy-interval=off`."
+                correct_claim(Remedy::new().physical("Add a node", PhysicalTask::AddNode), CHOOSE_NODE).run(
+                    "Or go without copies",
+                    RemedyCommand::kubectl(namespace, "annotate --overwrite pvc")
+                        .arg(name)
+                        .words("bramble.io/copy-interval=off"),
                 ),
             ),
             Self::Failed(LocalVolumeError::Connect { .. }) => (
-                "CopyFailed",
+                ProblemKind::CopyFailed,
                 format!(
                     "The volume {claim} cannot be copied, because {node} is off or is no node of the cluster. {risk}"
                 ),
-                format!(
-                    "Start {node}, or choose a node of `kubectl get nodes` with `{annotate} bramble.io/copy-node=NODE`."
+                correct_claim(
+                    Remedy::new().physical(format!("Start {node}"), PhysicalTask::PowerOn).on_node(node),
+                    CHOOSE_NODE,
                 ),
             ),
             Self::Failed(_) => (
-                "CopyFailed",
+                ProblemKind::CopyFailed,
                 format!("The copies of the volume {claim} to {node} fail. {risk}"),
-                format!(
-                    "`kube-config volume list` shows the cause. Check that {node} has enough free space."
-                ),
+                correct_claim(list_volumes("See the cause"), CHOOSE_NODE),
             ),
             Self::Overdue => (
-                "CopyOverdue",
+                ProblemKind::CopyOverdue,
                 format!(
                     "The copy of the volume {claim} to {node} is overdue, because it takes very long. {risk}"
                 ),
-                format!(
-                    "`kube-config volume list` shows the age of the copy. Run `kube-config check` on {own_node} and {node}, \
-                     or copy less often with `{annotate} bramble.io/copy-interval=24h`."
+                correct_claim(
+                    list_volumes("See the age of the copy"),
+                    "To copy less often, raise the claim's annotation bramble.io/copy-interval",
                 ),
             ),
             Self::Damaged => (
-                "CopyDamaged",
+                ProblemKind::CopyDamaged,
                 format!("The copy of the volume {claim} on {node} has damaged files."),
-                format!(
-                    "`kube-config volume verify {claim}` repairs them. If this happens again, replace the card or disk \
-                     of {node}."
-                ),
+                Remedy::new()
+                    .run("Repair the files", RemedyCommand::new("kube-config volume verify").arg(claim))
+                    .advise(format!("If this happens again, replace the card or disk of {node}")),
             ),
             Self::Unconfirmed(_) => (
-                "DataNotConfirmed",
+                ProblemKind::DataNotConfirmed,
                 format!("{own_node} cannot confirm that it has the newest data of the volume {claim}."),
-                "`kube-config volume list` shows the cause and the remedy.".to_owned(),
+                list_volumes("See the cause and the remedy"),
             ),
         };
         let detail = match self {
             Self::Failed(error) | Self::Unconfirmed(error) => format_error_chain(*error),
             _ => String::new(),
         };
-        let fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, reason).blocking_updates();
-        Some(ObjectFault { explanation, next_step, detail, ..fault })
+        let fault = ObjectFault::new(kind, CLAIM_KIND, namespace, name).blocking_updates();
+        Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
     }
 }
 
@@ -208,7 +211,8 @@ mod tests {
         let fault = CopyFault::Failed(&error).describe(&volume).unwrap();
         assert_eq!([&fault.namespace, &fault.name, &fault.reason], ["home", "db", "CopyFailed"]);
         assert!(
-            fault.detail.contains("hunter2") && !(fault.explanation + &fault.next_step).contains("hunter2")
+            fault.detail.contains("hunter2")
+                && !(fault.remedy().to_string() + &fault.explanation).contains("hunter2")
         );
         assert_eq!(CopyFault::Failed(&error).delay(&volume), MAX_FAULT_DELAY);
         assert_eq!(CopyFault::NoNode.describe(&LocalVolume::from_name("pvc-1")), None);

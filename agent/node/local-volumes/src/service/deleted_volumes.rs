@@ -9,14 +9,14 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use sys::format_error_chain;
 use volume_rules::{LocalVolume, RETENTION_TICK, StoredVolume};
 
 use super::{VolumeCopyService, claim_of, run_in_background};
 use crate::error::LocalVolumeError;
 
-const EARLIER_DATA_REASON: &str = "EarlierDataExists";
+const EARLIER_DATA_REASON: &str = ProblemKind::EarlierDataExists.reason();
 
 type ErrorResponse = (StatusCode, String);
 
@@ -42,18 +42,19 @@ pub(super) async fn serve_erasure(
 fn describe_earlier_data(claim: &PersistentVolumeClaim, deleted: &[StoredVolume]) -> Option<ObjectFault> {
     let (namespace, name) = (claim.namespace()?, claim.name_any());
     let claim = format!("{namespace}/{name}");
-    deleted.iter().any(|stored| stored.claim() == Some(&claim)).then(|| ObjectFault {
-        explanation: format!(
-            "The claim {claim} was deleted and created again, so it lacks its earlier data. That data is kept for seven \
-             days after the deletion, unless its disk gets full."
-        ),
-        next_step: format!(
-            "`kube-config volume undelete {claim}` brings the earlier data back. If you no longer need that data, run \
-             `kube-config volume erase {claim}`."
-        ),
-        update_impact: UpdateImpact::Harmless,
-        ..ObjectFault::new("PersistentVolumeClaim", &namespace, &name, EARLIER_DATA_REASON)
-    })
+    deleted.iter().find(|stored| stored.claim() == Some(&claim))?;
+    let explanation = format!(
+        "The claim {claim} was deleted and created again, so it lacks its earlier data. That data is kept for seven days \
+         after the deletion, unless its disk gets full."
+    );
+    let remedy = Remedy::new()
+        .run("Bring the earlier data back", RemedyCommand::new("kube-config volume undelete").arg(&claim))
+        .run(
+            "Only if you no longer need that data, erase it",
+            RemedyCommand::new("kube-config volume erase").arg(&claim),
+        );
+    let fault = ObjectFault::new(ProblemKind::EarlierDataExists, "PersistentVolumeClaim", &namespace, &name);
+    Some(fault.with_explanation(explanation).with_remedy(remedy).with_update_impact(UpdateImpact::Harmless))
 }
 
 impl VolumeCopyService {
@@ -117,7 +118,7 @@ impl VolumeCopyService {
                     continue;
                 };
                 if !earlier_volumes.contains(volume) {
-                    let message = format!("{} {}", fault.explanation, fault.next_step);
+                    let message = format!("{} {}", fault.explanation, fault.remedy());
                     recorder.record(ApiEvent::warning("kubelet", claim, EARLIER_DATA_REASON, message));
                 }
                 reported_volumes.insert(volume.clone());

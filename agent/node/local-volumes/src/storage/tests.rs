@@ -259,7 +259,41 @@ fn prebuilt_directory_is_deleted_when_its_move_ends() {
 }
 
 mod as_root {
+    use rustix::fs::{IFlags, ioctl_setflags};
+
     use super::*;
+
+    #[test]
+    fn failed_disk_sends_its_newest_data_also_after_restarts() {
+        for was_copied in [false, true] {
+            let (mut first, second) = (TestNode::new(), TestNode::new());
+            first.write("file", "old");
+            if was_copied {
+                first.copy_to(&second, 0).unwrap();
+            }
+            first.write("file", "newest");
+            let records = first.state.path().join("volume-records/epochs");
+            fs::create_dir_all(&records).unwrap();
+            let set_flags = |flags| ioctl_setflags(File::open(&records).unwrap(), flags).unwrap();
+            set_flags(IFlags::IMMUTABLE);
+            let result = [false, false, true, false, true].into_iter().try_for_each(|has_restarted| {
+                if has_restarted {
+                    first.volumes = LocalVolumes::new(first.state.path());
+                }
+                first.copy_to(&second, 0)
+            });
+            set_flags(IFlags::empty());
+            result.unwrap();
+            if was_copied {
+                first.copy_to(&second, 0).unwrap();
+            }
+            assert_eq!(second.activate(1).unwrap(), "newest");
+            assert_eq!(
+                refusal(first.with_keeper(0, |keeper| keeper.find_moved_history())),
+                VolumeRefusal::NotContinued
+            );
+        }
+    }
 
     #[test]
     #[ignore = "needs a kernel with project quotas"]

@@ -112,7 +112,8 @@ impl ContainerSupervisor {
             fs::create_dir_all(&dir).map_err(node_error)?;
             // Containers' files can include secrets and setuid programs, so other users of the host must not
             // reach them.
-            fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(node_error)?;
+            sys::ignore_disk_failure(fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)))
+                .map_err(node_error)?;
         }
         let supervisor = Self { config: config.clone(), hierarchy, entries: Mutex::default() };
         for entry in fs::read_dir(config.containers_dir()).map_err(node_error)? {
@@ -124,7 +125,7 @@ impl ContainerSupervisor {
                     // ran or is partly removed.
                     tracing::debug!(dir = %dir.path().display(), error = %e, "removing container without job.json");
                     stop_container_without_job(&dir, &e);
-                    remove_tree(dir.path()).map_err(node_error)?;
+                    sys::ignore_disk_failure(remove_tree(dir.path())).map_err(node_error)?;
                 }
             }
         }

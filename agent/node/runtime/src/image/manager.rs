@@ -56,7 +56,8 @@ impl ImageManager {
             tracing::warn!(image = image.tags.first(), id = image.id, "removed image with missing layers");
         }
         if !incomplete_records.is_empty() {
-            store.save_removals().map_err(node_error("remove an incomplete image"))?;
+            sys::ignore_disk_failure(store.save_removals())
+                .map_err(node_error("remove an incomplete image"))?;
         }
         let images = Self {
             dir,
@@ -70,7 +71,8 @@ impl ImageManager {
             use_lock: Mutex::default(),
             next_unique_number: Default::default(),
         };
-        images.delete_stale_downloads().map_err(node_error("delete unfinished downloads"))?;
+        sys::ignore_disk_failure(images.delete_stale_downloads())
+            .map_err(node_error("delete unfinished downloads"))?;
         images.delete_unused_layers()?;
         Ok(images)
     }
@@ -116,7 +118,7 @@ impl ImageManager {
             self.layers.take_unused(&used_layers)
         };
         let deletion = unused_dirs.and_then(|dirs| dirs.iter().try_for_each(fs::remove_dir_all));
-        deletion.map_err(node_error("delete unused layers"))
+        sys::ignore_disk_failure(deletion).map_err(node_error("delete unused layers"))
     }
 
     /// Records an image. All of its layers must be in the store.

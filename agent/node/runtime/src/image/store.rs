@@ -65,7 +65,7 @@ impl ImageStore {
         let list_file = ProtectedFile::new(dir.join("images.json"), "images.tmp", dir, 0o644);
         let records = read_list(&list_file)?;
         let store = Self { dir: dir.to_owned(), list_file, records: Mutex::new(records) };
-        store.remove_unused_blobs()?;
+        sys::ignore_disk_failure(store.remove_unused_blobs())?;
         Ok(store)
     }
 

@@ -126,7 +126,7 @@ impl ContentSender {
         } else {
             let changed_blocks = if is_tracked { self.tracker.take_changed_blocks(id, size) } else { None };
             // From here on, each write changes the ctime and is seen by the tracker.
-            sys::write_dirty_pages(file).map_err(&read_error)?;
+            sys::ignore_disk_failure(sys::write_dirty_pages(file)).map_err(&read_error)?;
             changed_blocks
         };
         let mut data_block = find_data_block(file, 0).map_err(&read_error)?;

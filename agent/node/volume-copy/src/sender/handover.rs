@@ -11,7 +11,6 @@ use super::versions::append_versions;
 use super::{CopyStatistics, VolumeWriters, commit_copy, send_whole_tree};
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{CopyChannel, CopyOrigin};
-use crate::store::create_private_directory;
 
 /// A copy that the receiver has, with the changes of its directory since then.
 pub struct WatchedCopy {
@@ -69,7 +68,7 @@ pub fn send_watched_copy(
 fn write_sent_versions(sender: &mut TreeSender, path: &Path) -> io::Result<File> {
     let committed_ids = sender.list_sent_tree();
     sender.inodes.versions.retain(|id| committed_ids.contains(id));
-    create_private_directory(path.parent().unwrap_or(path))?;
+    sys::create_private_directory(path.parent().unwrap_or(path))?;
     let file = File::create(path)?;
     append_versions(&file, sender.inodes.versions.iter()).map(|()| file)
 }
@@ -87,9 +86,10 @@ pub fn send_last_changes(
 ) -> Result<CopyStatistics> {
     let send_all_files = |mut sender: TreeSender| {
         let statistics = send_whole_tree(&mut sender, writers)?;
-        write_sent_versions(&mut sender, versions_path)
-            .and_then(|_| sys::sync_parent_directory(versions_path))
-            .map_err(file_error("write", versions_path))?;
+        let result = write_sent_versions(&mut sender, versions_path)
+            .and_then(|_| sys::sync_parent_directory(versions_path));
+        // The versions only guard the deletion of the directory, which a failed disk refuses too.
+        sys::ignore_disk_failure(result).map_err(file_error("write", versions_path))?;
         Ok(statistics)
     };
     let Some(mut copy) = copy else {

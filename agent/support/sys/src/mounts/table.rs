@@ -27,6 +27,11 @@ impl MountEntry<'_> {
     pub fn is_read_only(&self) -> bool {
         self.mount_options.split(',').chain(self.superblock_options.split(',')).any(|option| option == "ro")
     }
+
+    /// Whether ext4 refuses writes after an error. The options of the mount then still say `rw`.
+    pub fn has_stopped_after_error(&self) -> bool {
+        self.superblock_options.split(',').any(|option| matches!(option, "emergency_ro" | "shutdown"))
+    }
 }
 
 /// Parses a mountinfo file. If several mounts have the same mount point, the last one is on top.

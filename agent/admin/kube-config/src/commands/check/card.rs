@@ -47,13 +47,12 @@ fn describe_card(
     io_errors: Option<usize>,
 ) -> CheckResult {
     const NAME: &str = "card";
-    let replace = "save what you need with `kube-config backup --volumes FILE`, and replace the card";
-    if health.is_read_only == Some(true) {
-        return CheckResult::problem(
-            NAME,
-            format!("the file system of {} is read-only", directory.display()),
-            "reboot; if it happens again, the card is worn out: replace it",
-        );
+    let replace =
+        "save what you need with `kube-config backup --volumes FILE`, and replace this card or disk";
+    let faulty_disks = health.list_faulty_disks();
+    let repair = "follow the steps that `kube-config info` lists for this disk";
+    if let Some(disk) = faulty_disks.iter().find(|disk| disk.is_read_only) {
+        return CheckResult::problem(NAME, format!("the {disk} is read-only"), repair);
     }
     if let (Some(disk), Some(io_errors @ 1..)) = (disk, io_errors) {
         let found = format!("{disk} could not be read or written {io_errors} times since the last boot");
@@ -63,9 +62,12 @@ fn describe_card(
         let found = "the eMMC chip has nearly reached the end of its life time";
         return CheckResult::warning(NAME, found, replace);
     }
-    if let Some(errors @ 1..) = health.file_system_errors {
-        let found = format!("the kernel has found {errors} errors in file systems");
-        return CheckResult::warning(NAME, found, "save what you need, and repair them with `fsck`");
+    if let Some(disk) = faulty_disks.first() {
+        return CheckResult::warning(
+            NAME,
+            format!("the kernel has found {} errors on the {disk}", disk.errors),
+            repair,
+        );
     }
     match (disk, io_errors) {
         (None, _) => CheckResult::unknown(NAME, format!("the disk of {} was not found", directory.display())),

@@ -31,18 +31,29 @@ impl<'a> ReplacementFinder<'a> {
 
     /// Whether a controller would replace the pod, and another node could run the replacement now.
     pub(super) fn can_replace(&self, p: &Pod) -> bool {
+        let candidates = self.list_candidates(p);
+        !candidates.is_empty() && self.capacity().fits_on_any(p, &candidates)
+    }
+
+    /// Like [`Self::can_replace`], but later pods cannot count on the same room.
+    pub(super) fn reserve_replacement(&mut self, p: &Pod) -> bool {
+        let node = self.list_candidates(p).into_iter().find(|node| self.capacity().fits_on_any(p, &[node]));
+        node.inspect(|node| self.assume_pod(p, node)).is_some()
+    }
+
+    fn list_candidates(&self, p: &Pod) -> Vec<&'a str> {
         let cluster = self.cx.cluster;
         if !is_replaced_by_controller(p, None, cluster) {
-            return false;
+            return Vec::new();
         }
         let is_candidate = |node: &&Node| {
             node_name(node) != self.failed_node
                 && api_client::node::is_node_ready(node)
+                && api_client::node::failed_self_test(node).is_none()
                 && silent_since(node, self.cx).is_none()
                 && find_unreachable_claim(p, node, &[], cluster).is_none()
         };
-        let candidates: Vec<&str> = cluster.nodes.all().filter(is_candidate).map(node_name).collect();
-        !candidates.is_empty() && self.capacity().fits_on_any(p, &candidates)
+        cluster.nodes.all().filter(is_candidate).map(node_name).collect()
     }
 
     /// Returns why the pod would not be replaced on a node to which `moved_volumes` have moved.

@@ -349,3 +349,45 @@ fn pods_that_no_other_node_can_take_stay_for_five_minutes() {
     fixture.run_with_healthy_second_node(310..=310);
     assert_eq!(fixture.pod_names(), ["daemon"]);
 }
+
+#[test]
+fn node_that_fails_its_self_test_loses_only_the_pods_that_can_run_elsewhere() {
+    for (failed_nodes, reason, phase, is_evicted) in [
+        (&["n1"][..], "DiskFailed", "Running", true),
+        (&["n1", "n2"], "DiskFailed", "Running", false),
+        (&["n1"], "PodStartFailed", "Running", false),
+        (&["n1"], "PodStartFailed", "Pending", true),
+    ] {
+        let mut fixture = NodeFixture::new();
+        for name in ["plain", "daemon", "ending"] {
+            fixture.sim.edit::<Pod>("d", name, |v| {
+                (v["status"]["phase"], v["metadata"]["creationTimestamp"]) = (json!(phase), Value::Null);
+            });
+        }
+        for name in failed_nodes {
+            fixture.sim.edit::<Node>("", name, |v| {
+                v["status"]["conditions"] = json!([{"type": "Ready", "status": "True"},
+                    {"type": "SelfTestFailed", "status": "True", "reason": reason}]);
+            });
+        }
+        for second in (0..400).step_by(5) {
+            fixture.renew_lease("n1", second);
+            fixture.run_with_healthy_second_node(second..=second);
+        }
+        assert_eq!(fixture.node_taints(), ["node.kubernetes.io/not-ready:NoSchedule"]);
+        let is_ending =
+            |name| fixture.sim.get::<Pod>("d", name).unwrap().metadata.deletion_timestamp.is_some();
+        assert_eq!(
+            ["plain", "daemon"].map(is_ending),
+            [is_evicted, false],
+            "{failed_nodes:?} {reason} {phase}"
+        );
+
+        // After a rollback, the kubelet updates only the conditions that it knows.
+        fixture.sim.edit::<Node>("", "n1", |v| {
+            v["status"]["conditions"][0]["lastHeartbeatTime"] = json!("2026-01-01T00:00:00Z");
+        });
+        fixture.run_with_healthy_second_node(400..=400);
+        assert!(fixture.node_taints().is_empty());
+    }
+}

@@ -179,7 +179,8 @@ fn select_copy_node(
     let own_node = &volume.placement.node;
     let current_node = volume.copy_node.iter().filter(|node| cx.cluster.nodes.get("", node).is_some());
     let mut current_node = current_node.filter(|node| *node != own_node);
-    let working_node = current_node.clone().filter(|node| !cx.cluster.nodes.get("", node).is_some_and(has_failed_disk));
+    let working_node =
+        current_node.clone().filter(|node| !cx.cluster.nodes.get("", node).is_some_and(has_failed_disk));
     if let Some(node) = settings.copy_node.iter().chain(working_node).find(|node| *node != own_node) {
         return Some(node.clone());
     }
@@ -189,7 +190,9 @@ fn select_copy_node(
         .filter_map(|other| other.copy_node)
         .collect();
     let nodes: Vec<_> = cx.cluster.nodes.all().collect();
-    choose_copy_node(own_node, &nodes, &used_nodes, &*cx.config.joined_without_vote.0).map(str::to_owned).or_else(|| current_node.next().cloned())
+    choose_copy_node(own_node, &nodes, &used_nodes, &*cx.config.joined_without_vote.0)
+        .map(str::to_owned)
+        .or_else(|| current_node.next().cloned())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::node::is_node_ready;
+use api_client::node::{has_failed_disk, is_node_ready};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
 use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, pod_claim_names};
@@ -146,6 +146,10 @@ impl TransferCluster for CachedCluster<'_> {
 
     fn is_node_ready(&self, node: &str) -> bool {
         self.0.cluster.nodes.get("", node).is_some_and(is_node_ready)
+    }
+
+    fn has_failed_disk(&self, node: &str) -> bool {
+        self.0.cluster.nodes.get("", node).is_some_and(has_failed_disk)
     }
 
     fn list_application(&self, volume: &LocalVolume) -> Vec<LocalVolume> {

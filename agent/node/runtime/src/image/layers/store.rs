@@ -141,11 +141,11 @@ impl LayerStore {
     pub(crate) fn open(dir: PathBuf, helper: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         // Images contain setuid programs, so other users of the host must not reach the unpacked files.
-        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+        sys::ignore_disk_failure(fs::set_permissions(&dir, Permissions::from_mode(0o700)))?;
         for entry in fs::read_dir(&dir)? {
             let entry = entry?;
             if entry.file_name().to_string_lossy().starts_with(TEMP_DIR_PREFIX) {
-                fs::remove_dir_all(entry.path())?;
+                sys::ignore_disk_failure(fs::remove_dir_all(entry.path()))?;
             }
         }
         Ok(Self {
