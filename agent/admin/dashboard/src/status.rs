@@ -25,7 +25,7 @@ use problems::{EventIndex, MAX_PROBLEMS, collect_problems, explain_pod};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
-use crate::data::problem_finder::build_problem_list;
+use crate::data::problem_list::build_problem_list;
 use crate::filter::RowFilter;
 use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};

@@ -5,4 +5,5 @@ pub(crate) mod cluster_watcher;
 pub(crate) mod machines;
 pub(crate) mod monitoring;
 pub(crate) mod problem_finder;
+pub(crate) mod problem_list;
 pub(crate) mod usage;
