@@ -81,7 +81,8 @@ impl NodeHealthCheck {
                 // A failed leader would never answer.
                 _ = raft_status.wait_for(|status| status.leader != leader) => {
                     let message = "the leader has just changed";
-                    vec![NodeFault::new(ProblemKind::ApiUnreachable, FaultImpact::Starting, message, Remedy::new().advise("try again in a moment"))]
+                    let remedy = Remedy::new().advise("Try again in a moment.");
+                    vec![NodeFault::new(ProblemKind::ApiUnreachable, FaultImpact::Starting, message, remedy)]
                 }
             },
             None => Vec::new(),

@@ -42,7 +42,7 @@ fn check_agent_info(info: &AgentInfo, excluded: &[String]) -> Result<(), Unhealt
 
 #[cfg(test)]
 mod tests {
-    use machine_monitor::FaultImpact;
+    use machine_monitor::{FaultImpact, ProblemKind, Remedy};
     use serde_json::json;
 
     use super::*;

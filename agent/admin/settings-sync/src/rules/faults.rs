@@ -109,7 +109,10 @@ pub(crate) fn find_cluster_faults(record: &SettingsRecord, nodes: &NodeAnswers) 
             let explanation = format!(
                 "{node} shows its status page to everyone, because its agent has an earlier version."
             );
-            let remedy = Remedy::new().advise(format!("Upgrade {node}.")).correct_file(format!("Until then, set `status_page.anonymous = false` in its {CONFIG_FILE}, and restart its agent."), CONFIG_FILE);
+            let correction = format!(
+                "Upgrade {node}, or set `status_page.anonymous = false` in its {CONFIG_FILE} and restart its agent."
+            );
+            let remedy = Remedy::new().correct_file(correction, CONFIG_FILE);
             faults.push(new_fault(Some(node), ProblemKind::StatusPageOpen, explanation, remedy));
         }
     }
