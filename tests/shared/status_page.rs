@@ -110,7 +110,9 @@ fn status_page_shows_the_cluster() {
 #[test]
 fn status_page_explains_problems_and_shows_machines() {
     let cluster = TestCluster::shared("problems", "");
-    cluster.run(1, "kubectl run unknown --image=luxas/no-such-image:1");
+    // Without the name of the lab's registry, the node would also ask Docker Hub, and the cause would be the network.
+    let registry = cluster.cluster_setting("SUBNET").replace("0/24", "1:5000");
+    cluster.run(1, &format!("kubectl run unknown --image={registry}/luxas/no-such-image:1"));
     cluster.run(
         1,
         "kubectl run greedy --image=busybox --overrides='{\"spec\":{\"containers\":[{\"name\":\"greedy\",\

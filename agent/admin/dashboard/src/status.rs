@@ -32,6 +32,7 @@ use claims::{ClaimSummary, CopiedData, collect_claims};
 use deleted_volumes::{DeletedVolumeRow, collect_deleted_volumes};
 use devices::{DeviceSummary, collect_devices};
 use history::HistoryRow;
+pub(crate) use node_cards::condition_style;
 use private_text::TextRedactor;
 use problem_rows::{FailingObjects, ProblemCounts, ProblemGroup, ProblemRow, collect_problem_rows};
 pub(crate) use sites::has_site_with_host;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use machine_monitor::{ProblemKind, ProblemSeverity};
+use problems::MachineCondition;
 use problems::machines::MachineSummary;
-use problems::rows::NodeRow;
+use problems::rows::{NodeRow, StatusStyle};
 
 use super::DashboardStatus;
 
@@ -13,6 +15,14 @@ pub(crate) struct NodeCard<'a> {
     pub(crate) name: &'a str,
     pub(crate) node: Option<&'a NodeRow>,
     pub(crate) machine: Option<&'a MachineSummary>,
+}
+
+/// Advice is grey, so that a healthy node does not look broken.
+pub(crate) fn condition_style(condition: &MachineCondition) -> StatusStyle {
+    match ProblemKind::from_reason(&condition.check).map(ProblemKind::severity) {
+        Some(ProblemSeverity::Advice) => StatusStyle::Inactive,
+        _ => condition.style,
+    }
 }
 
 impl DashboardStatus {

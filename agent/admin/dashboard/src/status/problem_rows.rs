@@ -6,7 +6,7 @@ use agent_socket::{ListedProblem, ProblemObject};
 use jiff::Timestamp;
 use machine_monitor::{ProblemSeverity, RemedyCommand};
 use problems::rows::StatusStyle;
-use problems::text::{ObjectTime, sanitize_name};
+use problems::text::{MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_text};
 use problems::{ClusterProblem, Diagnosis, ObjectKey};
 use serde::Serialize;
 
@@ -29,6 +29,8 @@ pub(crate) struct ProblemRow {
     pub(crate) since: ObjectTime,
     #[serde(skip)]
     pub(crate) mute_command: RemedyCommand,
+    #[serde(skip)]
+    pub(crate) explanation_below_headline: String,
 }
 
 impl ProblemRow {
@@ -63,6 +65,7 @@ pub(super) fn collect_problem_rows(
         is_unconfirmed: listed.is_unconfirmed,
         since: ObjectTime(listed.since.and_then(|seconds| Timestamp::from_second(seconds).ok())),
         mute_command: listed.mute_command(),
+        explanation_below_headline: sanitize_text(listed.explanation_below_headline(), MAX_MESSAGE_CHARS),
     }));
     rows.sort_by_key(|row| (row.is_muted, row.problem.severity));
     rows

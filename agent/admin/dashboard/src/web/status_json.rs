@@ -17,6 +17,7 @@ problems.items.objects: kind namespace name page
 history.items: kind time summary
 machines: name board bootSlot unjudgedReasons uncleanBootId
 machines.diskWrites: disk
+machines.storage.faultyDisks: device kind
 machines.faults: name impact message remedy
 machines.objectFaults: kind namespace name reason explanation nextStep detail updateImpact severity
 nodes.items: name status roles addresses kubeletVersion architecture creationTimestamp updateAvailable

@@ -10,8 +10,8 @@ use axum::routing::{get, post};
 use cluster::raft_status::RaftStatus;
 use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, UsageSource};
 use machine_monitor::{
-    DiskWrites, MachineReport, ObjectFault, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts,
-    UsageSample,
+    DiskWrites, MachineReport, MountedDisk, ObjectFault, PodUsageHistory, PodUsageSample, PowerAlarm,
+    ResourceAmounts, StorageHealth, UsageSample,
 };
 use problem_ledger::LedgerReport;
 use prometheus_text::{MetricDescriptor, MetricsText};
@@ -40,6 +40,8 @@ pub struct FakeMachineState {
     pub object_faults: Vec<ObjectFault>,
     /// While set, `pi-100` has enough power and `pi-101` answers.
     pub are_machines_healthy: bool,
+    /// All machines report them.
+    pub faulty_disks: Option<Vec<MountedDisk>>,
     pub ledger: LedgerReport,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
@@ -226,6 +228,7 @@ impl MachineReportSource for FakeMachines {
         let is_healthy = self.0.machines.borrow().are_machines_healthy;
         let is_weak = node_name == "pi-100" && !is_healthy;
         let object_faults = self.0.machines.borrow().object_faults.clone();
+        let faulty_disks = self.0.machines.borrow().faulty_disks.clone();
         let sample = |index: u32| UsageSample {
             cpu: Some((20 + index * 7 % 30) as u8),
             memory: Some((40 + index / 12) as u8),
@@ -242,6 +245,7 @@ impl MachineReportSource for FakeMachines {
             is_clock_synchronized: Some(true),
             uptime_seconds: Some(176_400),
             object_faults: if node_name == "pi-102" { object_faults } else { Vec::new() },
+            storage: StorageHealth { faulty_disks, ..StorageHealth::default() },
             boot_slot: Some('b'),
             disk_writes: Some(DiskWrites { disk: "mmcblk0".into(), bytes: 3 << 30 }),
             amounts: ResourceAmounts {

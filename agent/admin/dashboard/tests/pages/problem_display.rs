@@ -3,7 +3,7 @@
 use agent_socket::{HistoryEntry, HistoryEntryKind};
 use jiff::Timestamp;
 use machine_monitor::{
-    ObjectFault, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
+    MountedDisk, ObjectFault, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
 };
 use serde_json::json;
 
@@ -75,6 +75,14 @@ async fn steps_have_their_commands_on_the_page_and_in_the_api() {
         steps,
         &["<code>size</code>", "on pi-101</small> <code>stop &#39;&#60;b&#62;&#39;<", "on=NODE<"],
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn api_names_a_faulty_disk() {
+    let dashboard = test_dashboard();
+    let disk = MountedDisk { device: "sda1".into(), errors: 3, ..MountedDisk::default() };
+    dashboard.api.machines.send_modify(|state| state.faulty_disks = Some(vec![disk]));
+    assert_contains(&dashboard.get_text("/api/status").await, &[r#""device":"sda1""#]);
 }
 
 #[tokio::test(start_paused = true)]
