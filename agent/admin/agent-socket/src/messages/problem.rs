@@ -54,6 +54,13 @@ pub struct ListedProblem {
 }
 
 impl ListedProblem {
+    /// Leaves out the first sentence of the explanation if the headline already has that sentence.
+    pub fn explanation_below_headline(&self) -> &str {
+        let text = self.explanation.as_str();
+        let (first, rest) = text.split_once(". ").unwrap_or((text.trim_end_matches('.'), ""));
+        if self.headline.ends_with(first) { rest } else { text }
+    }
+
     /// Returns the command that mutes the problem, or that unmutes a muted problem.
     pub fn mute_command(&self) -> RemedyCommand {
         let words = if self.is_muted { "kube-config unmute" } else { "kube-config mute" };

@@ -49,7 +49,8 @@ fn format_headline(problem: &ListedProblem) -> String {
 }
 
 pub(crate) fn format_problem(problem: &ListedProblem) -> String {
-    let mut lines = vec![format_headline(problem), problem.explanation.clone()];
+    let mut lines = vec![format_headline(problem), problem.explanation_below_headline().to_owned()];
+    lines.retain(|line| !line.is_empty());
     if !problem.objects.is_empty() {
         lines.push(format!("Affects {}.", problem.objects.join(", ")));
     }
@@ -93,7 +94,7 @@ mod tests {
         let problem = ListedProblem {
             id: "File/a b/Invalid".into(),
             headline: "web fails".into(),
-            explanation: "It has ended.".into(),
+            explanation: "web fails. It has ended.".into(),
             next_step: "Repair it.".into(),
             severity,
             is_muted,
