@@ -97,9 +97,7 @@ impl ClusterFact {
                 (Update, format!("Changed to version {version}"), Some(node))
             }
             Self::Incarnation(_) => (Recovery, "The cluster's state was restored".into(), None),
-            Self::VolumeRecovered { claim, .. } => {
-                (Recovery, "Volume recovered from its copy".into(), Some(claim))
-            }
+            Self::VolumeRecovered { claim, .. } => (Recovery, "Volume recovered".into(), Some(claim)),
             Self::ReplicaRecovered { node, .. } => {
                 (Recovery, "Damaged cluster state recovered".into(), Some(node))
             }
