@@ -45,7 +45,7 @@ fn node_deleted_fault() -> NodeFault {
     NodeFault::new(
         ProblemKind::NodeDeleted,
         FaultImpact::Pods,
-        "the Node object of this node was deleted, so it gets no pods",
+        "the Node object of this node was deleted",
         Remedy::new()
             .run("To use the node again, restart its agent", "systemctl restart bramble")
             .advise("If you want to remove the node, type `kube-config disable-node` there."),

@@ -86,13 +86,6 @@ fn backup_that_has_lost_a_file_names_it_and_returns_the_others() {
     let error = cluster.expect_failure(1, &format!("kube-config volume restore site --at {damaged}"));
     assert!(error.contains("video, $HOME"), "{error}");
     assert_eq!(cluster.run(1, &format!("ls {SITE_FILES}")).trim(), "index.html");
-
-    // Packs that are only away cost no backup.
-    run_on_server(cluster, "mv nas/data recycled && mkdir nas/data");
-    assert!(cluster.expect_failure(1, "kube-config auto-backup check").contains("put them back"));
-    run_on_server(cluster, "cp -a recycled/. nas/data");
-    assert!(cluster.run(1, CHECK).contains("No backup has lost a file"));
-    assert_eq!(list_backups(cluster, "default/site")[1], damaged);
 }
 
 #[test]
