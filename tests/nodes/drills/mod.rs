@@ -33,7 +33,8 @@ const UNLISTED_KINDS: [ProblemKind; 2] = [ProblemKind::LeaderNotFound, ProblemKi
 #[test]
 fn each_kind_with_a_command_has_a_drill() {
     let drills = ALL_DRILLS.concat();
-    let has_drill = |kind| UNLISTED_KINDS.contains(kind) || drills.iter().any(|drill| drill.kinds.contains(kind));
+    let has_drill =
+        |kind| UNLISTED_KINDS.contains(kind) || drills.iter().any(|drill| drill.kinds.contains(kind));
     let uncovered: Vec<_> =
         ProblemKind::ALL.iter().filter(|&kind| kind.has_command() && !has_drill(kind)).collect();
     assert!(uncovered.is_empty(), "no drill follows the remedies of {uncovered:?}");

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::harness::{Application, DrillCluster, DrillRun};
 use super::nodes::drain;
-use super::workloads::{break_container, break_selector};
+use super::workloads::{break_container, break_selector, missing_image};
 
 const DEFAULT_ROUNDS: u64 = 6;
 
@@ -22,7 +22,7 @@ const FAULT_GROUPS: [&[NamedFault]; 4] = [
         ("dead card", |drill, node| drill.destroy_node(node)),
     ],
     &[
-        ("wrong image", |drill, _| break_container(drill, json!({"image": "busybox:typo"}))),
+        ("wrong image", |drill, _| break_container(drill, json!({"image": missing_image(drill)}))),
         ("crash", |drill, _| break_container(drill, json!({"command": ["false"]}))),
         ("too much memory", |drill, _| {
             break_container(drill, json!({"resources": {"requests": {"memory": "900Gi"}}}))

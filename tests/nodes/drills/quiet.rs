@@ -1,11 +1,12 @@
 //! Ordinary work on a cluster sends no message.
 
-use super::harness::{Application, DrillCluster, DrillRun};
+use super::harness::{Application, DrillCluster, DrillRun, PROBLEMS_OF_THE_LAB};
 use super::nodes::drain;
 
 /// A node of the lab restarts about three times as fast as a Pi. With the clock of the other drills, each restart
 /// would count as an outage of many minutes.
 const CLOCK: &str = "BRAMBLE_NOTIFY_SPEED=3";
+const LAST_PROBLEM: &str = "Pod/quiet/last/PodsFail";
 const WAIT_FOR_ROLLOUT: &str = "kubectl rollout status deployment app --timeout=180s";
 
 fn reboot(cluster: &DrillCluster, node: usize) {
@@ -38,8 +39,13 @@ fn rollouts_reboots_and_elections_send_nothing() {
 
     // A message about the work above would arrive before the message about this pod.
     drill.run("kubectl run last --image absent --image-pull-policy Never");
-    let message = cluster.wait_until("a message", |_| cluster.receiver.messages().into_iter().next());
-    let ids: Vec<_> =
-        message["problems"].as_array().into_iter().flatten().map(|problem| &problem["id"]).collect();
-    assert_eq!(ids, ["Pod/quiet/last/PodsFail"], "{message:#}");
+    cluster
+        .wait_until("a message about the last pod", |_| cluster.receiver.is_open(LAST_PROBLEM).then_some(()));
+    for message in cluster.receiver.messages() {
+        for problem in message["problems"].as_array().expect("a list") {
+            let id = problem["id"].as_str().expect("an id");
+            let is_of_lab = PROBLEMS_OF_THE_LAB.iter().any(|kind| id.ends_with(kind.reason()));
+            assert!(problem["transition"] == "began" && (id == LAST_PROBLEM || is_of_lab), "{message:#}");
+        }
+    }
 }

@@ -9,6 +9,6 @@ mod runner;
 
 pub use application::Application;
 pub use cluster::DrillCluster;
-pub use run::DrillRun;
+pub use run::{DrillRun, PROBLEMS_OF_THE_LAB};
 pub use runner::Drill;
 pub(super) use runner::drills;

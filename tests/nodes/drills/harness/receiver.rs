@@ -87,7 +87,7 @@ impl NotificationReceiver {
     }
 
     /// Whether the last message about a problem says that it has begun.
-    pub(super) fn is_open(&self, problem_id: &str) -> bool {
+    pub fn is_open(&self, problem_id: &str) -> bool {
         self.transitions(problem_id).last() == Some(&SentTransition::Began)
     }
 }

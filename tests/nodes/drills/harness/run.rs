@@ -19,6 +19,10 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
 /// A probe that fails once can have timed out on a busy machine.
 const PROBE_ATTEMPTS: usize = 3;
 
+/// The lab has no internet, and its nodes share the hardware of this machine. No owner in a drill can change that.
+pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 4] =
+    [ProblemKind::NoTimeServer, ProblemKind::OutsideNamesFail, ProblemKind::DiskFillsUp, ProblemKind::TooHot];
+
 type Probe<'a> = Box<dyn Fn(&DrillCluster) -> bool + 'a>;
 
 /// A problem whose beginning the receiver has got.
@@ -246,6 +250,7 @@ impl<'a> DrillRun<'a> {
             return self.is_named_by(problem) || is_of_cluster;
         }
         problem.severity != ProblemSeverity::Advice
+            && !PROBLEMS_OF_THE_LAB.iter().any(|kind| kind.reason() == problem.key.reason)
             && (self.is_named_by(problem) || (is_of_cluster && self.has_whole_cluster))
     }
 
