@@ -42,7 +42,9 @@ impl ClusterDns {
     pub async fn run(self, shutdown: CancellationToken) -> Result<()> {
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            _ = self.network.wait_until_ready() => {}
+            // An error means that the node stops without a network. Sockets that are bound before their address is local
+            // answer from another address, and the forwarder would keep them.
+            Ok(()) = self.network.wait_until_ready() => {}
         }
         let namespace = self.network.service_namespace.clone();
         let (udp, tcp) =

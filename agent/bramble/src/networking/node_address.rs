@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::config::AgentConfig;
 pub use cable_return::{CableReturnTimer, CableStatus};
 pub use faults::{
-    is_address_in_ranges, missing_address_fault, report_duplicate_address, report_range_overlap,
+    is_address_in_ranges, missing_address_fault, report_duplicate_addresses, report_range_overlap,
 };
 
 /// How long addresses must stay unchanged. Renewing a DHCP lease can remove an address and add it again.

@@ -75,8 +75,15 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector, sources: &Probl
         let has_overdue_pod = pods.iter().any(|pod| {
             pod.node_name.is_empty() && !pod.creation_timestamp.is_within(MAX_UPGRADE_DURATION, now)
         });
+        let duplicate_address = sources.machines.object_faults().find(|(_, fault)| {
+            node.trouble == Some(NodeTrouble::Silent)
+                && fault.is(ProblemKind::DuplicateNodeAddress)
+                && fault.name == node.name
+        });
         let cause = if is_planned_upgrade(node, now) && !(node.ready && has_overdue_pod) {
             ProblemCause::PlannedUpgrade
+        } else if let Some((reporter, fault)) = duplicate_address {
+            super::reported::add_reported_problem(problems, reporter, fault)
         } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, !pods.is_empty(), sources)
         {
             add_node_problem(problems, &node.name, reason, diagnosis)
@@ -200,9 +207,7 @@ fn diagnose_node_with_volumes<'a>(
     };
     Some(match trouble {
         NodeTrouble::Silent => {
-            let explains = |fault: &NodeFault| {
-                fault.is(ProblemKind::DuplicateNodeAddress) || fault.is(ProblemKind::MembershipLost)
-            };
+            let explains = |fault: &NodeFault| fault.is(ProblemKind::MembershipLost);
             find_reported_cause(&node.name, machines, explains).unwrap_or_else(|| {
                 let diagnosis = if machines.machine(&node.name).is_some() {
                     diagnose_answering_node(&node.name)

@@ -30,14 +30,24 @@ pub(super) fn add_reported_problems(
             problems.add_named_object(cause, key);
             continue;
         }
-        let id = ProblemKey { is_reported: true, ..key.problem_key(&fault.reason) };
-        let diagnosis = Diagnosis::new(&fault.explanation, fault.remedy())
-            .with_severity(fault.severity())
-            .with_detail(&fault.detail);
-        let cause = problems.add_problem_with_key(id, key, diagnosis);
-        problems.set_update_impact(cause, update_impact_of(fault));
-        problems.add_reporting_node(cause, node_name);
+        add_reported_problem(problems, node_name, fault);
     }
+}
+
+pub(super) fn add_reported_problem(
+    problems: &mut ProblemCollector,
+    node_name: &str,
+    fault: &ObjectFault,
+) -> ProblemCause {
+    let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
+    let id = ProblemKey { is_reported: true, ..key.problem_key(&fault.reason) };
+    let diagnosis = Diagnosis::new(&fault.explanation, fault.remedy())
+        .with_severity(fault.severity())
+        .with_detail(&fault.detail);
+    let cause = problems.add_problem_with_key(id, key, diagnosis);
+    problems.set_update_impact(cause, update_impact_of(fault));
+    problems.add_reporting_node(cause, node_name);
+    cause
 }
 
 /// Older agents do not report the impact. Their faults of nodes and claims concern certificates, copies and backups.
@@ -56,12 +66,20 @@ fn is_diagnosed(cache: &ClusterCache, fault: &ObjectFault) -> bool {
         && ingress.is_some_and(|ingress| diagnose_ingress(cache, ingress).is_some())
 }
 
-/// A copy fails while the node of the volume or of the copy is down. The problem of that node is the cause.
+/// Returns the problem of a node that includes the fault. For example, a copy fails while one of its two nodes is down.
 fn find_node_cause(
     problems: &ProblemCollector,
     cache: &ClusterCache,
     fault: &ObjectFault,
 ) -> Option<ProblemCause> {
+    if fault.is(ProblemKind::DiskFillsUp) {
+        return problems.find_problem(ProblemKind::DiskFull, &ObjectKey::node(&fault.name));
+    }
+    if fault.is(ProblemKind::CopyHasNoNode)
+        && let Some(node) = cache.nodes.rows().find(|node| !node.ready)
+    {
+        return problems.cause_of(&ObjectKey::node(&node.name));
+    }
     if fault.kind != "PersistentVolumeClaim" || fault.is(ProblemKind::InvalidCopySettings) {
         return None;
     }

@@ -135,7 +135,7 @@ impl AddressTrouble {
             Self::NoHolder => format!("no node holds the floating address {address}"),
             Self::OutsideOfNetwork(network) => {
                 format!(
-                    "no node holds the floating address {address}, because the nodes are in the network {network}"
+                    "no node holds the floating address {address}. The nodes are in the network {network}"
                 )
             }
             Self::UsedByNode => format!("a node has the floating address {address} as its own"),

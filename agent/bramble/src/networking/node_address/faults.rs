@@ -1,15 +1,17 @@
 //! Finds what is wrong with this node's address: it is missing, another machine uses it, or its network overlaps the
 //! address ranges of the cluster.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use bramble_control_plane::health::fault_registry::FaultRegistry;
+use bramble_control_plane::state::member_roster::MemberRoster;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::join::{ClusterSettings, NetworkOverlap};
 use floating_address::{AddressError, MacAddress};
 use ipnet::Ipv4Net;
-use machine_monitor::{FaultImpact, NodeFault, PhysicalTask, ProblemKind, Remedy};
+use machine_monitor::{FaultImpact, NodeFault, ObjectFault, PhysicalTask, ProblemKind, Remedy};
 
 use super::{ROUTE_PROBE_ADDRESS, is_assigned_to_this_machine, list_addresses_or_warn, source_address_for};
 
@@ -62,16 +64,16 @@ pub async fn report_range_overlap(node_address: IpAddr, settings: ClusterSetting
 fn find_overlap_fault(own: Ipv4Net, settings: &ClusterSettings) -> Option<NodeFault> {
     let (NetworkOverlap { range, .. }, impact, effect) = match settings.check_no_overlap(&[own.addr().into()])
     {
-        Err(overlap) => (overlap, FaultImpact::Pods, "pods have no network"),
+        Err(overlap) => (overlap, FaultImpact::Pods, "Pods have no network"),
         Ok(()) => (
             settings.check_no_overlap(&[own]).err()?,
             FaultImpact::Warning,
-            "the cluster cannot reach the machines in that range",
+            "The cluster cannot reach the machines in that range",
         ),
     };
     let users = if range == settings.service_cidr { "services" } else { "pods" };
     let message = format!(
-        "the local network {} overlaps the cluster's range {range} for {users}, so {effect}",
+        "the local network {} overlaps the cluster's range {range} for {users}. {effect}",
         own.trunc()
     );
     let remedy = Remedy::new()
@@ -83,31 +85,39 @@ fn find_overlap_fault(own: Ipv4Net, settings: &ClusterSettings) -> Option<NodeFa
     Some(NodeFault::new(ProblemKind::RangeOverlap, impact, message, remedy))
 }
 
-pub async fn report_duplicate_address(address: IpAddr, faults: FaultRegistry) {
+pub async fn report_duplicate_addresses(address: IpAddr, roster: MemberRoster, faults: FaultRegistry) {
     // For IPv6, the kernel of the other machine detects the duplicate, and does not use the address.
     let IpAddr::V4(own) = address else { return };
-    let report = |mac: Option<MacAddress>| {
-        faults.set(ProblemKind::DuplicateNodeAddress, mac.map(|mac| duplicate_address_fault(address, mac)));
+    let reporter = faults.objects.add_reporter(Duration::ZERO);
+    let report = |duplicates: BTreeMap<IpAddr, MacAddress>| {
+        reporter.set(roster.get().iter().filter_map(|member| {
+            let (address, mac) = duplicates.get_key_value(member.addresses.first()?)?;
+            Some(duplicate_address_fault(&member.name, *address, *mac))
+        }));
     };
     loop {
         let Err(error) = floating_address::defend_node_address(own, &report).await;
         if matches!(error, AddressError::NotEthernet(_)) {
             return;
         }
+        report(BTreeMap::new());
         tracing::debug!(%error, "cannot look for duplicates of node address");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn duplicate_address_fault(address: IpAddr, mac: MacAddress) -> NodeFault {
-    let message = format!(
-        "the machine with the MAC address {mac} also uses this node's address {address}, so connections to the node can fail"
+fn duplicate_address_fault(node: &str, address: IpAddr, mac: MacAddress) -> ObjectFault {
+    let explanation = format!(
+        "Another machine uses the address {address} of {node}. That machine has the MAC address {mac}."
     );
     let remedy = Remedy::new().physical(
-        format!("Give that machine another address, and reserve {address} for the node in the router"),
+        format!("Give that machine another address, and reserve {address} for {node} in the router"),
         PhysicalTask::ConfigureRouter,
     );
-    NodeFault::new(ProblemKind::DuplicateNodeAddress, FaultImpact::Warning, message, remedy)
+    ObjectFault::new(ProblemKind::DuplicateNodeAddress, "Node", "", node)
+        .with_explanation(explanation)
+        .with_remedy(remedy)
+        .blocking_updates()
 }
 
 #[cfg(test)]

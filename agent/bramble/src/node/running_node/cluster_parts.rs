@@ -23,7 +23,7 @@ use crate::maintenance::notifier::{NotifierTask, OwnOutageReport};
 use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
 use crate::networking::floating_addresses::FloatingAddressTask;
-use crate::networking::node_address::{report_duplicate_address, report_range_overlap};
+use crate::networking::node_address::{report_duplicate_addresses, report_range_overlap};
 use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
@@ -137,7 +137,11 @@ impl NodeStarter<'_> {
             self.state.settings.clone(),
             faults.clone(),
         ));
-        self.spawner.spawn_until_shutdown(report_duplicate_address(address, faults.clone()));
+        self.spawner.spawn_until_shutdown(report_duplicate_addresses(
+            address,
+            self.plane.roster.clone(),
+            faults.clone(),
+        ));
         Ok(())
     }
 
