@@ -178,6 +178,12 @@ impl TestCluster {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
+    pub fn post_to_api(&self, node: usize, path: &str, json: &str) -> Result<(), String> {
+        let request = Request::post(path).header("content-type", "application/json");
+        let request = request.body(json.as_bytes().to_vec()).expect("a valid path");
+        self.connections.request(node, |client| async move { client.request_bytes(request).await }).map(drop)
+    }
+
     /// Requests `/` from port 80 of a pod through the API server, without a Service.
     pub fn read_page_of_pod(&self, pod: &Pod) -> Result<String, String> {
         let path = format!("/api/v1/namespaces/{}/pods/{}:80/proxy/", self.namespace(), pod.name_any());

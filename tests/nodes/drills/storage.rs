@@ -110,7 +110,7 @@ fn only_card_fails(drill: &mut DrillRun<'_>) {
 }
 
 fn pods_cannot_start(drill: &mut DrillRun<'_>) {
-    drill.run_on(2, "mount -t tmpfs -o ro broken /run/bramble/sandboxes");
+    drill.run_on(2, "mount -o remount,size=8m /run && ! head -c 9M /dev/zero >/run/filler");
     drill.deploy(Application::default().on_node(2));
     wait_for_self_test(drill, 2, true);
     drill.skips("systemctl");
@@ -129,9 +129,8 @@ fn damaged_copy(drill: &mut DrillRun<'_>) {
     let volume = drill.run("kubectl get pvc data -o jsonpath={.spec.volumeName}");
     drill.run_on(2, "grep -rl ^damaged-copy /var/lib/bramble/volumes/.copies/*/objects | xargs -n1 sh -c 'printf D 1<>$0'");
     // The daily verification does the same.
-    drill.run(&format!(
-        "echo '\"drill\"' | kubectl create --raw /api/v1/nodes/node2/proxy/volumes/{volume}/verify -f -"
-    ));
+    let path = format!("/api/v1/nodes/node2/proxy/volumes/{volume}/verify");
+    drill.cluster.post_to_api(1, &path, r#""drill""#).expect("the node verifies its copy");
     drill.repair_risk();
 }
 

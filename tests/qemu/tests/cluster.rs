@@ -104,7 +104,7 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
 
     let fail_card =
         "sync && mount -o remount,errors=remount-ro /var && echo worn >/sys/fs/ext4/vda4/trigger_fs_error";
-    worker.run_successfully(&format!("{fail_card} && grep emergency_ro /proc/mounts"), MINUTE)?;
+    worker.run_successfully(&format!("{fail_card} && ! touch /var/probe"), MINUTE)?;
     master.wait_for_output(READ_TAINTS, "taints=(NoSchedule)", 3 * MINUTE)?;
     worker.run_successfully("systemctl restart bramble", 3 * MINUTE)?;
     let move_volume = "kube-config volume move default/data node3";

@@ -62,7 +62,7 @@ impl NodeSelfTest {
     }
 
     fn result_path(&self) -> PathBuf {
-        self.config.run_dir.join(TEST_NAME)
+        self.config.run_dir.join(TEST_NAME).with_extension("json")
     }
 
     async fn run(self, mut failure: Option<SelfTestFailure>) {
@@ -140,6 +140,9 @@ impl NodeSelfTest {
 
     /// Does the steps of a pod's start that need no image.
     async fn test_pod_start(&self) -> Result<()> {
+        let run_dir = self.config.run_dir.clone();
+        let result = sys::run_blocking(move || test_write(&run_dir)).await;
+        result.with_context(|| format!("cannot write to {}", self.config.run_dir.display()))?;
         let cgroup_root = self.config.cgroup_root.clone();
         sys::run_blocking(move || runtime::run_preflight_checks(&cgroup_root)).await?;
         // A node without its pod network is not ready anyway.

@@ -124,7 +124,7 @@ fn clock_condition(is_synchronized: bool) -> MachineCondition {
     MachineCondition::problem(
         ProblemKind::NoTimeServer,
         "clock not set",
-        "No time server sets the clock of this node, so its time can be wrong.",
+        "No time server sets the clock. The time of the node can be wrong.",
         Remedy::new()
             .physical("Allow UDP port 123 to the internet", PhysicalTask::ConfigureRouter)
             .correct_file(
