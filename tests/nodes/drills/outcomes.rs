@@ -9,7 +9,6 @@ drills! {
     #[ignore = "slow: hack/test --full"]
     fn sites_and_ports() { DrillCluster::start("drill-sites", "--nodes 1") } run_side_by_side {
         server_errors => [RequestsFail],
-        policy_blocks_site => [RequestsFail],
         server_stops_listening => [TargetPortClosed],
         unknown_ingress_class => [SiteRefused],
         occupied_node_port => [PortUnavailable],
@@ -25,11 +24,13 @@ drills! {
         invalid_files => [InvalidManifest],
         name_server_is_off => [OutsideNamesFail],
         disk_fills_up => [DiskFillsUp],
+        volume_fills_up => [VolumeFillsUp],
     }
 
     #[ignore = "slow: hack/test --full"]
     fn agents_and_paths() { DrillCluster::start("drill-paths", "--nodes 2") } run_in_turn {
         firewall_between_pods => [PodsUnreachable],
+        policy_blocks_site => [RequestsFail],
         crashing_agent => [ProcessRestarts],
     }
 }
@@ -54,8 +55,9 @@ SCRIPT"#,
     drill.repair();
 }
 
+/// The ingress of the pod's own node is always admitted.
 fn policy_blocks_site(drill: &mut DrillRun<'_>) {
-    drill.deploy(Application::default().with_site());
+    drill.deploy(Application::default().with_site().on_node(2));
     drill.apply("{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}");
     drill.can_correct("Ingress", "app", "kubectl delete networkpolicy deny");
     drill.repair();
@@ -69,7 +71,7 @@ fn server_stops_listening(drill: &mut DrillRun<'_>) {
         drill,
         "curl -fs --noproxy '*' --max-time 4 http://app.server-stops-listening.svc.cluster.local./hosts",
     );
-    drill.can_correct("Service", "app", "kubectl exec app -- httpd -h /etc");
+    drill.can_correct("Service", "app", "kubectl exec service/app -- httpd -h /etc");
     let problem = drill.wait_for_problem(ProblemKind::TargetPortClosed);
     assert!(!problem.next_step.contains("targetPort"), "the port was right: {problem:?}");
     drill.repair();
@@ -200,6 +202,20 @@ fn disk_fills_up(drill: &mut DrillRun<'_>) {
         "fallocate -l $(df -k --output=size,avail /var | awk 'END {print int($2 - $1 * 0.18)}')K /var/filler",
     );
     drill.can_do(PhysicalTask::FreeDiskSpace, |cluster| drop(cluster.run(1, "rm /var/filler")));
+    drill.repair_risk();
+}
+
+fn volume_fills_up(drill: &mut DrillRun<'_>) {
+    drill.run("mkdir /var/stick; mount -t tmpfs -o size=10m stick /var/stick");
+    drill.apply(
+        "{apiVersion: v1, kind: PersistentVolume, metadata: {name: stick}, spec: {capacity: {storage: 10Mi},
+          accessModes: [ReadWriteOnce], storageClassName: local-path, claimRef: {namespace: volume-fills-up, name: data},
+          local: {path: /var/stick}, nodeAffinity: {required: {nodeSelectorTerms: [
+            {matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}",
+    );
+    drill.deploy(Application::default().with_volume());
+    drill.run("fallocate -l 9600K /var/stick/filler");
+    drill.can_do(PhysicalTask::FreeDiskSpace, |cluster| drop(cluster.run(1, "rm /var/stick/filler")));
     drill.repair_risk();
 }
 

@@ -1,6 +1,7 @@
 //! Reports the disks and volumes that will soon be full. It reads counters of the kernel, and no directories.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,12 +19,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Runs until the future is dropped.
 pub async fn report_disk_space(node: String, data_dir: PathBuf, registry: ObjectFaultRegistry) {
     let reporter = registry.add_reporter(CHECK_INTERVAL * 3 / 2).judging(&[ProblemKind::DiskFillsUp]);
+    let directory = data_dir.clone();
+    let mount_point = sys::run_blocking(move || find_mount_point(&directory)).await;
     let (mut forecast, start) = (SpaceForecast::default(), Instant::now());
     loop {
         tokio::time::sleep(scale_problem_delay(CHECK_INTERVAL)).await;
         let Some(level) = SpaceLevel::measure_node_disk(&data_dir).await else { continue };
         let shortage = forecast.add_level(level, start.elapsed());
-        reporter.set(shortage.map(|shortage| describe_disk(&node, &data_dir, level, shortage)));
+        reporter.set(shortage.map(|shortage| describe_disk(&node, &mount_point, level, shortage)));
     }
 }
 
@@ -48,6 +51,16 @@ pub async fn report_volume_space(kubelet: Arc<Kubelet>, data_dir: PathBuf, regis
     }
 }
 
+fn find_mount_point(directory: &Path) -> PathBuf {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    directory
+        .ancestors()
+        .take_while(|path| device(path) == device(directory))
+        .last()
+        .unwrap_or(directory)
+        .to_owned()
+}
+
 fn describe_shortage(level: SpaceLevel, shortage: SpaceShortage) -> String {
     let space =
         format!("{} of {} are free", format_size(level.free_bytes), format_size(level.capacity_bytes));
@@ -67,14 +80,14 @@ fn describe_shortage(level: SpaceLevel, shortage: SpaceShortage) -> String {
     }
 }
 
-fn describe_disk(node: &str, data_dir: &Path, level: SpaceLevel, shortage: SpaceShortage) -> ObjectFault {
+fn describe_disk(node: &str, mount_point: &Path, level: SpaceLevel, shortage: SpaceShortage) -> ObjectFault {
     let usage = match shortage {
-        SpaceShortage::FewInodes => RemedyCommand::new("du -x -d 2 --inodes -t 1000"),
-        _ => RemedyCommand::new("du -x -d 2 -h -t 50M"),
+        SpaceShortage::FewInodes => RemedyCommand::new("du -x -d 4 --inodes -t 5000"),
+        _ => RemedyCommand::new("du -x -a -d 4 -h -t 100M"),
     };
     let remedy = Remedy::new()
         .inspect("See the sizes of the volumes", "kube-config volume ls")
-        .inspect("See which directories are large", usage.arg(data_dir.display()))
+        .inspect("See what takes the space", usage.arg(mount_point.display()))
         .physical(
             "Delete files of your own or of your applications that you no longer need. Leave the agent's files alone",
             PhysicalTask::FreeDiskSpace,

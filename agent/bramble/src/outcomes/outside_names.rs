@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dns::DnsMetrics;
 use machine_monitor::{
-    ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, Remedy, UpdateImpact, scale_problem_delay,
+    ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, UpdateImpact,
 };
 
 use crate::config::AgentConfig;
@@ -15,12 +15,10 @@ use crate::names::resolv_conf;
 
 /// Tests do not shorten it, because the retries of one lookup would then count as a lasting fault.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// Lookups have to fail in this many intervals, without a successful probe in between.
+/// Lookups have to fail in this many intervals. On a node that was online, failed probes count too.
 const MIN_FAILED_INTERVALS: u32 = 3;
 /// A router needs a minute or two to restart.
 const FAULT_DELAY: Duration = Duration::from_secs(50);
-/// The time after the start until a node without failed lookups probes its servers.
-const FIRST_PROBE_DELAY: Duration = Duration::from_secs(300);
 
 /// Runs until the future is dropped. `own_address` is that of cluster DNS.
 pub async fn report_outside_names(
@@ -32,13 +30,14 @@ pub async fn report_outside_names(
 ) {
     let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::OutsideNamesFail]);
     let (mut failed_lookups, mut failed_intervals) = (0, 0);
-    // The previous agent may have reported the fault, which only a successful probe can end.
-    let mut next_probe = Some(tokio::time::Instant::now() + scale_problem_delay(FIRST_PROBE_DELAY));
+    let mut was_online = false;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let (count, now) = (metrics.upstream.failed_lookups(), tokio::time::Instant::now());
-        failed_intervals += u32::from(std::mem::replace(&mut failed_lookups, count) != count);
-        if failed_intervals == 0 && next_probe.is_none_or(|time| now < time) {
+        let count = metrics.upstream.failed_lookups();
+        let has_new_failures = std::mem::replace(&mut failed_lookups, count) != count;
+        if has_new_failures || (was_online && failed_intervals > 0) {
+            failed_intervals += 1;
+        } else if was_online {
             continue;
         }
         let mut servers = config.upstream_dns.clone();
@@ -47,10 +46,11 @@ pub async fn report_outside_names(
         }
         servers.retain(|server| *server != own_address);
         if dns::probe_upstream_servers(&servers, &metrics).await {
-            (failed_intervals, next_probe) = (0, None);
+            (failed_intervals, was_online) = (0, true);
             reporter.set([]);
         } else if failed_intervals >= MIN_FAILED_INTERVALS {
-            reporter.set([describe_fault(&node, &config, &servers)]);
+            let severity = if was_online { ProblemSeverity::AtRisk } else { ProblemSeverity::Advice };
+            reporter.set([describe_fault(&node, &config, &servers).with_severity(severity)]);
         }
     }
 }
