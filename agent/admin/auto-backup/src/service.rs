@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, Notify};
 
 pub use self::commands::SETTINGS_STORE_KEY;
 use self::connections::{LeaderRequest, NodeRequest};
+pub use self::runs::read_test_restore_time;
 use crate::error::{AutoBackupError, Result};
 use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;

@@ -32,6 +32,12 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// After a power cut, a missed backup waits until the other nodes, the applications and the NAS have started.
 const START_DELAY: Duration = Duration::from_secs(600);
 
+/// Returns when a test restore last succeeded, in seconds since 1970.
+pub fn read_test_restore_time(read_store: impl FnOnce(&str) -> Option<bytes::Bytes>) -> Option<i64> {
+    let record: BackupRecord = serde_json::from_slice(&read_store(RECORD_STORE_KEY)?).ok()?;
+    record.checks.restore_proved_at.map(Timestamp::as_second)
+}
+
 impl BackupService {
     /// The leader runs this future while backups are enabled.
     pub async fn follow_schedule(self: &Arc<Self>, faults: &ObjectFaultRegistry) {
