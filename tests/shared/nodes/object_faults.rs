@@ -69,6 +69,12 @@ const EXPLANATIONS: [&str; 7] = [
 fn wait_for_explanations(cluster: &TestCluster, are_shown: bool) -> String {
     cluster.wait_until_ok(&format!("faults are shown: {are_shown}"), |cluster| {
         let status = cluster.run(2, "curl -sSf --max-time 180 http://127.0.0.1:8080/api/status");
+        // A fault that is no longer reported can stay in the history, or wait for the confirmation of its end.
+        let mut status: serde_json::Value = serde_json::from_str(&status).expect("the status is JSON");
+        status["history"].take();
+        let problems = status["problems"]["rows"].as_array_mut().expect("a list of problems");
+        problems.retain(|problem| problem["isUnconfirmed"] != true);
+        let status = status.to_string();
         let others: Vec<&str> =
             EXPLANATIONS.into_iter().filter(|text| status.contains(text) != are_shown).collect();
         if others.is_empty() { Ok(status) } else { Err(format!("{others:?}")) }
