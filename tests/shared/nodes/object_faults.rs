@@ -72,7 +72,7 @@ fn wait_for_explanations(cluster: &TestCluster, are_shown: bool) -> String {
         // A fault that is no longer reported can stay in the history, or wait for the confirmation of its end.
         let mut status: serde_json::Value = serde_json::from_str(&status).expect("the status is JSON");
         status["history"].take();
-        let problems = status["problems"]["rows"].as_array_mut().expect("a list of problems");
+        let problems = status["problems"]["items"].as_array_mut().expect("a list of problems");
         problems.retain(|problem| problem["isUnconfirmed"] != true);
         let status = status.to_string();
         let others: Vec<&str> =
