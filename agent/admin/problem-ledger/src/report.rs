@@ -29,6 +29,8 @@ pub struct LedgerReport {
     /// The last 30 days, newest first.
     pub history: Vec<HistoryEntry>,
     pub muted_ids: BTreeSet<String>,
+    /// When a test restore of the nightly backups last succeeded, in seconds since 1970.
+    pub restore_proved_at: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +70,7 @@ impl LedgerReport {
         list.problems.iter_mut().for_each(|problem| problem.is_muted = self.muted_ids.contains(&problem.id));
         list.problems.sort_by_key(|problem| problem.severity);
         list.history.clone_from(&self.history);
+        list.restore_proved_at = self.restore_proved_at;
     }
 }
 

@@ -116,6 +116,8 @@ impl LedgerService {
         let report = self.with_ledger(|ledger| ledger.report(self.clock_origin.elapsed()));
         let mut report = report.unwrap_or_else(|| self.read_ledger_record().report_history(sys::unix_now()));
         report.muted_ids = self.read_muted_ids();
+        report.restore_proved_at =
+            auto_backup::read_test_restore_time(|key| self.store.get(key).map(|stored| stored.value));
         report
     }
 
