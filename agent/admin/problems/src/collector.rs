@@ -189,6 +189,10 @@ impl ProblemCollector {
         }
     }
 
+    pub(crate) fn find_problem(&self, kind: ProblemKind, object: &ObjectKey) -> Option<ProblemCause> {
+        self.indexes_by_id.get(&object.problem_key(kind).to_id()).copied().map(ProblemCause::Listed)
+    }
+
     pub(crate) fn cause_of(&self, object: &ObjectKey) -> Option<ProblemCause> {
         self.causes.get(object).copied()
     }

@@ -9,6 +9,7 @@ use machine_monitor::{PhysicalTask, Remedy};
 use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 
 use crate::text::{sanitize_message, sanitize_name};
+pub use image::diagnose_pull_failure;
 
 /// The correction for a failure without a known cause.
 pub const GENERAL_CORRECTION: &str = "If the output shows a mistake in the manifest, correct the mistake";
@@ -147,7 +148,7 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
     let (name, message) = (&container.name, waiting.message.as_deref().unwrap_or_default());
     let failure = match waiting.reason.as_deref().unwrap_or_default() {
         "" | "ContainerCreating" | "PodInitializing" => return None,
-        "ErrImagePull" | "ImagePullBackOff" => image::diagnose_pull_failure(&container.image, message),
+        "ErrImagePull" | "ImagePullBackOff" => diagnose_pull_failure(&container.image, message),
         "InvalidImageName" => {
             PodFailure::new("The name of the image is not valid.").with_correction("Correct `image:`")
         }

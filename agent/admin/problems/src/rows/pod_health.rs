@@ -67,8 +67,8 @@ impl PodHealth {
 
 impl UnreadyContainer {
     fn new(pod: &Pod, container: &ContainerStatus) -> Option<Self> {
-        let running = container.state.as_ref()?.running.as_ref().filter(|_| !container.ready)?;
         let is_init = is_init_container(pod, container);
+        let running = container.state.as_ref()?.running.as_ref().filter(|_| is_init || !container.ready)?;
         Some(Self {
             name: sanitize_name(&container.name),
             is_init,

@@ -7,7 +7,9 @@ use super::delays::{error_delay, exhaustion_quiet_time, slow_start_delay, start_
 use super::events::EventIndex;
 use crate::cluster_cache::ClusterCache;
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::pod::{FailureStage, GENERAL_CORRECTION, PodFailure, diagnose_start_event};
+use crate::diagnosis::pod::{
+    FailureStage, GENERAL_CORRECTION, PodFailure, diagnose_pull_failure, diagnose_start_event,
+};
 use crate::rows::{EventRow, PodRow, RepeatedCrash};
 use crate::text::{ObjectTime, format_duration};
 
@@ -66,9 +68,10 @@ pub(super) fn find_recent_crash<'a>(
     let node_start = node_start_time(pod, cache);
     let follows_reboot = pod.creation_timestamp < node_start
         && node_start.0.is_some_and(|time| crash.start_time.is_within(start_delay(), time));
-    let minimum = if crash.is_out_of_memory { exhaustion_quiet_time() } else { error_delay() };
+    let minimum = if crash.is_out_of_memory { exhaustion_quiet_time() } else { TIME_TOLERANCE };
     let quiet_time = crash.run_time.saturating_mul(STABLE_RUN_FACTOR).clamp(minimum, MAX_CRASH_INTERVAL);
-    (!follows_reboot && crash.end_time.is_within(quiet_time, now)).then_some(crash)
+    let is_backing_off = pod.status.ends_with("CrashLoopBackOff");
+    (!follows_reboot && (is_backing_off || crash.end_time.is_within(quiet_time, now))).then_some(crash)
 }
 
 fn node_start_time(pod: &PodRow, cache: &ClusterCache) -> ObjectTime {
@@ -103,11 +106,18 @@ fn is_clearly_before(earlier: ObjectTime, later: ObjectTime) -> bool {
     earlier.0.zip(later.0).is_some_and(|(earlier, later)| later.duration_since(earlier) > TIME_TOLERANCE)
 }
 
-/// False while a pull that has failed is repeated.
+/// While a failed pull is repeated, the status shows no error.
+fn find_failed_pull(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
+    events.of_pod(pod).take_while(|event| event.reason != "Pulled").find_map(|event| {
+        let (image, _) = event.message.strip_prefix("Failed to pull image \"")?.split_once('"')?;
+        Some(diagnose_pull_failure(image, &event.message).with_detail(&event.message))
+    })
+}
+
 fn is_pulling_image(pod: &PodRow, events: &EventIndex<'_>) -> bool {
     let count = |reason: &str| events.of_pod(pod).filter(|event| event.reason == reason).count();
     let is_newest = events.of_pod(pod).next().is_some_and(|event| event.reason == "Pulling");
-    count("Failed") == 0 && (is_newest || count("Pulling") > count("Pulled"))
+    is_newest || (count("Failed") == 0 && count("Pulling") > count("Pulled"))
 }
 
 /// Names the cause if there is evidence, and otherwise tells how far the pod has come.
@@ -142,7 +152,8 @@ fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
     let Some(container) = &pod.health.unready_container else {
         // A later event of the kubelet, such as `Pulling`, shows that the pod has got past a warning.
         let event = events.of_pod(pod).find(|event| event.reason != "Scheduled")?;
-        return diagnose_start_event(&pod.namespace, &event.reason, &event.message);
+        return diagnose_start_event(&pod.namespace, &event.reason, &event.message)
+            .or_else(|| find_failed_pull(pod, events));
     };
     let event = events
         .of_pod(pod)
@@ -175,8 +186,15 @@ fn add_stop_evidence(failure: &PodFailure, pod: &PodRow, events: &EventIndex<'_>
             "If the log shows no fault of the program, check the port, path and delays of the probe",
         ))
     };
-    let evidence = events.of_pod(pod).filter(|event| event.last_timestamp >= run_start).find_map(explain);
-    evidence.map_or_else(|| failure.clone(), |evidence| evidence.with_stage(failure.stage.clone()))
+    let Some((event, evidence)) = events.of_pod(pod).find_map(|event| Some((event, explain(event)?))) else {
+        return failure.clone();
+    };
+    // The kubelet limits the rate of events, so the last run may have no event although it ended in the same way.
+    let explanation = match event.last_timestamp >= run_start {
+        true => evidence.explanation.clone(),
+        false => format!("{} An earlier run has this record: {}", failure.explanation, evidence.explanation),
+    };
+    PodFailure { explanation, ..evidence }.with_stage(failure.stage.clone())
 }
 
 /// Completes a failure with the commands that tell more, and with the workload to correct.

@@ -77,6 +77,10 @@ fn diagnose_failed_disk(machine: &MachineSummary, sources: &ProblemSources<'_>) 
             recoveries = recoveries.run(text, command.arg(format!("{target}/copy")));
         }
     }
+    if local_claims(sources.cache, name).count() > MAX_LISTED_VOLUMES && !moves.is_empty() {
+        let remedy = moves.followed_by(recoveries).inspect("See the next volumes", "kube-config info");
+        return Diagnosis::new(explanation, remedy).with_headline(headline);
+    }
     if has_stranded_volume {
         moves =
             moves.advise("Save the volumes that cannot move as \"A failed card\" in the manual describes");

@@ -133,8 +133,7 @@ fn judge_evictions(row: &ReplicatedWorkload, sources: &ProblemSources<'_>) -> Op
     let pods = sources.pods_of(&key);
     let failure = if row.kind == "Deployment" {
         // The evictions of an earlier template say nothing about the corrected template.
-        let owner =
-            &pods.iter().filter(|pod| pod.is_active()).max_by_key(|pod| pod.creation_timestamp)?.owner;
+        let owner = &pods.first().filter(|_| row.desired_replicas > 0)?.owner;
         let evicted = || pods.iter().filter(|pod| pod.status == "Evicted" && pod.owner == *owner);
         let last = evicted().max_by_key(|pod| pod.creation_timestamp)?;
         let (start, end) = (last.creation_timestamp.0?, last.health.transition_time);

@@ -4,12 +4,13 @@ use machine_monitor::{PhysicalTask, Remedy};
 
 use super::PodFailure;
 
-pub(super) fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
+pub fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
     // The name of the image can contain any of the texts. A bare status code could be part of a port or a digest.
     let cause = message.rsplit_once(image).map_or(message, |(_, cause)| cause).to_lowercase();
     let contains_any = |texts: &[&str]| texts.iter().any(|text| cause.contains(text));
     let edit_settings =
         |text: &str| Remedy::new().advise(format!("{text} with `kubectl edit clustersettings`"));
+    let is_missing = contains_any(&["not found", "manifest unknown"]);
     if resources::is_image_platform_missing(message) {
         PodFailure::new("The image does not exist for the CPU of this node.")
             .with_correction("Use an image for this architecture, or choose another node with `nodeSelector`")
@@ -38,10 +39,12 @@ pub(super) fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
         "connect",
     ]) {
         let text = "Check that the registry runs, and that the node's internet connection works";
-        PodFailure::new("The node cannot reach the registry.")
-            .with_steps(Remedy::new().physical(text, PhysicalTask::CheckServer))
-            .with_correction("If the name of the registry is wrong, correct `image:`")
-    } else if contains_any(&["not found", "manifest unknown"]) {
+        let failure = match is_missing {
+true => PodFailure::new("The image or its tag does not exist in one source, such as a mirror, and the node cannot reach another source.").with_correction("Correct `image:` if its name or tag is wrong"),
+false => PodFailure::new("The node lacks the image, and cannot reach the registry.").with_correction("If the registry, the name or the tag is wrong, correct `image:`"),
+};
+        failure.with_steps(Remedy::new().physical(text, PhysicalTask::CheckServer))
+    } else if is_missing {
         PodFailure::new("The image or its tag does not exist.").with_correction("Correct `image:`")
     } else {
         PodFailure::new("The image cannot be downloaded.").with_correction("Check `image:`")

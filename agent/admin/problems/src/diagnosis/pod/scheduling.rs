@@ -32,7 +32,7 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     },
     NodeRejection {
         texts: &[DEVICE_SHORTAGE],
-        predicate: "has no free device of the kind that the pod requests",
+        predicate: "lacks a free device of the kind that the pod requests",
         correction: "Check the name of the device. If the previous pod holds the device, set `strategy.type: Recreate`",
     },
     NodeRejection {

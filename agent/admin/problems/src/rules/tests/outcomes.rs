@@ -88,8 +88,12 @@ fn large_image_gets_more_time() {
     assert_eq!(cluster.ids(), APP_FAILS);
     cluster.put_event("Pod", "app-1", "Pulling", "");
     assert_eq!(cluster.ids(), NO_PROBLEMS);
-    cluster.put::<PodRow>("app-1", created(40, pod));
+    cluster.put::<PodRow>("app-1", created(40, pod.clone()));
     assert_eq!(cluster.ids(), APP_FAILS);
+    cluster.put::<PodRow>("app-1", created(1, pod));
+    cluster.put_event("Pod", "app-1", "Failed", "Failed to pull image \"web:1\": not found");
+    cluster.put_event("Pod", "app-1", "Pulling", "");
+    cluster.assert_first_says("its tag does not exist");
 }
 
 #[test]
@@ -137,6 +141,8 @@ fn liveness_probe_is_named_only_with_its_event() {
     cluster.put_event("Pod", "app-1", "Killing", "Container c failed liveness probe, will be restarted");
     cluster.assert_first_says("because its liveness probe failed");
     cluster.assert_first_says("in the Deployment default/app");
+    cluster.put::<PodRow>("app-1", restarted_pod("Error", 3, -1, -2));
+    cluster.assert_first_says("exit code 3. An earlier run");
 }
 
 #[test]
