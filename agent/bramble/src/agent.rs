@@ -215,9 +215,7 @@ impl NodeAgent {
     /// Starts the node's services, or restarts them if the node's address, pod range, Raft id or incarnation changed,
     /// or its replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
     async fn start_from_files(&self, has_stable_cable: bool) -> Result<()> {
-        if let Some(settings) = self.running_node().and_then(|node| node.new_ranges.get().cloned()) {
-            self.stop_for_new_ranges(&settings).await?;
-        }
+        self.stop_if_ranges_have_changed().await?;
         if self.running_node().is_none() {
             let files = self.files.clone();
             sys::run_blocking(move || files.repair_for_start()).await?;

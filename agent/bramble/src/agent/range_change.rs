@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use agent_socket::ProgressReporter;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::join::ClusterSettings;
 use cluster::range_change::RangeChange;
+use futures::future::join_all;
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
@@ -15,18 +17,65 @@ use crate::networking::node_address::is_address_in_ranges;
 
 /// The leader writes each Service separately, which takes minutes for thousands of Services on a slow card.
 const RENUMBERING_TIMEOUT: Duration = Duration::from_secs(300);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl NodeAgent {
     /// Executes `kube-config change-ranges`.
     pub async fn change_ranges(&self, change: RangeChange, progress: &ProgressReporter) -> Result<String> {
         let _change = self.change_lock.lock().await;
+        self.ensure_data_directory_is_writable().await?;
+        self.ensure_nodes_follow_ranges().await?;
         self.request_and_adopt_ranges(change, progress).await?;
         let node = self.require_running_node()?;
         node.wait_until_api_is_ready()
             .await
             .context("the cluster has the new ranges, but cannot be used yet")?;
         Ok(describe_ranges(&node.state.settings))
+    }
+
+    /// An agent follows new ranges if its version reports its uptime. A silent node cannot be checked.
+    async fn ensure_nodes_follow_ranges(&self) -> Result<()> {
+        let node = self.require_running_node()?;
+        let (members, mut requests) = (node.roster.get(), Vec::new());
+        for member in members.iter() {
+            requests
+                .push(timeout(REPORT_TIMEOUT, node.health_check.machine_reports.fetch_report(&member.name)));
+        }
+        let reports = join_all(requests).await;
+        for (member, report) in members.iter().zip(reports) {
+            let is_outdated =
+                report.ok().flatten().is_some_and(|report| report.agent_uptime_seconds.is_none());
+            ensure!(
+                !is_outdated,
+                "the version of {} cannot change its ranges: upgrade that node first",
+                member.name
+            );
+        }
+        Ok(())
+    }
+
+    async fn ensure_data_directory_is_writable(&self) -> Result<()> {
+        let path = self.config.data_dir.join("range-change.probe");
+        let probe =
+            move || anyhow::Ok(sys::write_atomic(&path, b"probe").map(|()| std::fs::remove_file(&path))??);
+        sys::run_blocking(probe).await.context("this node cannot save new address ranges")
+    }
+
+    /// A node that cannot save the ranges keeps running. It would otherwise restart endlessly, and could not hand over its volumes.
+    pub(super) async fn stop_if_ranges_have_changed(&self) -> Result<()> {
+        let Some(node) = self.running_node() else { return Ok(()) };
+        let Some(settings) = node.new_ranges.get() else { return Ok(()) };
+        if let Err(error) = self.ensure_data_directory_is_writable().await {
+            let fault = NodeFault::with_log_remedy(
+                ProblemKind::ServicesBehind,
+                FaultImpact::Pods,
+                format!("{error:#}"),
+            );
+            node.control_plane.faults.record(fault);
+            return Ok(());
+        }
+        self.stop_for_new_ranges(settings).await
     }
 
     /// A restored cluster could start no pod if this node's address were in its ranges. The caller holds `change_lock`.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bramble_control_plane::membership::api::MemberUpdate;
 use bramble_control_plane::membership::member_sync::{self, MemberUpdateReporter};
@@ -28,6 +29,9 @@ use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
 };
+
+/// How often a node whose disk is full tries to save new address ranges.
+const RANGE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl NodeStarter<'_> {
     /// Saves the members, and whether this node is the only voter, for the next start.
@@ -125,7 +129,10 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(async move {
             let settings = client.wait_for_other_ranges(&own).await;
             result.get_or_init(|| settings);
-            restart_request.notify_one();
+            loop {
+                restart_request.notify_one();
+                tokio::time::sleep(RANGE_RETRY_DELAY).await;
+            }
         });
         new_ranges
     }
