@@ -67,6 +67,8 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     Ok(())
 }
 
+/// A kernel with `emergency_ro` can still read the volume, which then moves. Linux 6.12 shuts the file system down, and the
+/// volume continues from its copy.
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn x86_failed_card_gives_up_its_pod_and_its_volume() -> Result<()> {
@@ -93,6 +95,8 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
     load_hello_image(master)?;
     load_hello_image(worker)?;
     let mut objects = pod_and_claim();
+    objects["items"][0]["metadata"]["annotations"] =
+        json!({"bramble.io/copy-interval": "10s", "bramble.io/recover-after": "10s"});
     let (spec, labels) = (&objects["items"][1]["spec"], json!({"app": "writer"}));
     objects["items"][1] = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "writer"}, "spec": {
         "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels},
@@ -101,16 +105,13 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
     master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
     let first_line = wait_for_line_of_this_boot(worker)?;
     master.run_successfully("kubectl uncordon node3", WAIT_TIMEOUT)?;
+    master.wait_for_success("ls /var/lib/bramble/volumes/.copies/*/info", WAIT_TIMEOUT)?;
 
     let fail_card =
         "sync && mount -o remount,errors=remount-ro /var && echo worn >/sys/fs/ext4/vda4/trigger_fs_error";
     worker.run_successfully(&format!("{fail_card} && ! touch /var/probe"), MINUTE)?;
     master.wait_for_output(READ_TAINTS, "taints=(NoSchedule)", 3 * MINUTE)?;
-    worker.run_successfully("systemctl restart bramble", 3 * MINUTE)?;
-    let move_volume = "kube-config volume move default/data node3";
-    let info = master.wait_for_output("kube-config info --json", move_volume, 3 * MINUTE)?;
-    assert!(info.contains("/dev/vda4"), "{info}");
-    master.run_successfully(move_volume, WAIT_TIMEOUT)?;
+    master.wait_for_output("kube-config info --json", "/dev/vda4 refuses writes", 3 * MINUTE)?;
     wait_for_line_of_this_boot(master)?;
     master.wait_for_output("kubectl logs writer-0", &first_line, 3 * MINUTE)?;
 

@@ -31,6 +31,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIRMING_TESTS: u32 = 3;
 /// A busy SD card can stall for a minute.
 const MAX_STALL: Duration = Duration::from_secs(180);
+/// Far below [`MAX_STALL`], so that a pod network that hangs is not taken for a failed disk.
+const POD_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name of the test's file, of its sandbox, and of the file with its result in the run directory.
 const TEST_NAME: &str = "self-test";
 /// No container starts without writes to these parts of the data directory.
@@ -132,7 +134,11 @@ impl NodeSelfTest {
                 return None;
             }
             Err(error) => anyhow::Error::from(error).context("cannot create a file in the data directory"),
-            Ok(()) if tests_pod_start => self.test_pod_start().await.err()?,
+            Ok(()) if tests_pod_start => timeout(POD_START_TIMEOUT, self.test_pod_start())
+                .await
+                .context("the start of a sandbox hangs")
+                .flatten()
+                .err()?,
             Ok(()) => return None,
         };
         Some(SelfTestFailure::PodStart(format!("{error:#}")))

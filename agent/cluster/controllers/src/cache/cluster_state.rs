@@ -373,6 +373,10 @@ impl ClusterState {
             Object::Node(node) => {
                 let Some(name) = &node.metadata.name else { return };
                 let is_ready = is_node_ready(node);
+                // A fault of all nodes ends node by node, so the pods of the other nodes get their full time again.
+                if is_ready && self.heartbeats.values().all(|other| other.not_ready_since.is_some()) {
+                    self.heartbeats.values_mut().for_each(|other| other.not_ready_since = Some(now));
+                }
                 let reported_heartbeat = conditions::last_reported_heartbeat(node);
                 if reported_heartbeat.is_some()
                     && self.node_heartbeat(name, now).reported_time != reported_heartbeat

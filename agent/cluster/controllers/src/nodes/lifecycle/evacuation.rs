@@ -31,8 +31,13 @@ pub(super) fn evacuate_node(
         ..Taint::default()
     };
     // Another node notices that it cannot start pods either only when it gets a pod.
-    let is_local_fault = has_failed_disk(node)
-        || cx.cluster.pods.all().any(|p| is_running(p) && pod_creation_instant(p, cx) >= Some(since));
+    let has_started_elsewhere = |p: &Pod| {
+        pod::assigned_node(p) != Some(node_name(node))
+            && p.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true))
+            && is_running(p)
+            && pod_creation_instant(p, cx) >= Some(since)
+    };
+    let is_local_fault = has_failed_disk(node) || cx.cluster.pods.all().any(has_started_elsewhere);
     let mut replacements = ReplacementFinder::new(node_name(node), cx);
     let mut pods = pods.to_vec();
     // The replacement of an ending pod may not be scheduled yet, and needs its room first.

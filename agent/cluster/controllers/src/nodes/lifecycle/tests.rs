@@ -391,3 +391,26 @@ fn node_that_fails_its_self_test_loses_only_the_pods_that_can_run_elsewhere() {
         assert!(fixture.node_taints().is_empty());
     }
 }
+
+#[test]
+fn tolerations_do_not_expire_while_no_node_is_ready() {
+    let mut fixture = NodeFixture::new();
+    fixture.sim.edit::<Pod>("d", "plain", |v| {
+        (v["metadata"]["ownerReferences"], v["metadata"]["creationTimestamp"]) = (Value::Null, Value::Null);
+    });
+    for (second_status, seconds, is_evicted) in
+        [("False", 0..600, false), ("True", 600..800, false), ("True", 800..1000, true)]
+    {
+        for (name, status) in [("n1", "False"), ("n2", second_status)] {
+            fixture.sim.edit::<Node>("", name, |v| v["status"]["conditions"][0]["status"] = json!(status));
+        }
+        for second in seconds.step_by(5) {
+            fixture.renew_lease("n1", second);
+            fixture.run_with_healthy_second_node(second..=second);
+        }
+        assert_eq!(
+            fixture.sim.get::<Pod>("d", "plain").unwrap().metadata.deletion_timestamp.is_some(),
+            is_evicted
+        );
+    }
+}

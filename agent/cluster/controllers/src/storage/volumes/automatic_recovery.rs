@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ResourceExt;
 use serde_json::json;
 use volume_rules::{
-    AutomaticRecovery, DueVolume, LocalVolume, RECOVER_AFTER_ANNOTATION, TransferCluster, VolumeChange,
-    VolumeSettings, VolumeTransfer,
+    AutomaticRecovery, DueVolume, LocalVolume, RECOVER_AFTER_ANNOTATION, TransferCluster, TransferStep,
+    VolumeChange, VolumeSettings, VolumeTransfer,
 };
 
 use super::transfer_requests::{CachedVolume, RecoveryAction, patch_volume, report_refused_recovery};
@@ -23,7 +23,9 @@ use crate::nodes::conditions::ready_condition;
 use crate::nodes::lifecycle::evacuation::failing_since;
 
 const FAILED_RECOVERY_DELAY: Duration = Duration::from_secs(60);
-/// Has the time of the disk failure after which the leader has tried to move the volume.
+/// A move can also fail because its new node restarts, and a recovery loses the newest writes.
+const MAX_RESCUE_ATTEMPTS: usize = 3;
+/// A JSON list of Unix times: the failure of the disk, and then each move that the leader has tried.
 const RESCUE_ANNOTATION: &str = "bramble.io/rescued-after";
 
 /// Counts only the time in which this leader has heard nothing from the node. After a power cut of the whole cluster,
@@ -56,19 +58,30 @@ fn describe_failure(volume: LocalVolume, cx: &ReconcileContext<'_>) -> DueVolume
     }
 }
 
-/// Returns `None` unless the volume's disk has failed, and no move has been tried since.
-fn request_rescue(cached: &CachedVolume, target: &str, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
+/// Returns `None` unless the volume's disk has failed and a move is still worth trying. No writes mean a pause.
+fn request_rescue(cached: &CachedVolume, target: &str, cx: &ReconcileContext<'_>) -> Option<Vec<ApiWrite>> {
     let failure = failed_self_test(cx.cluster.nodes.get("", &cached.volume.placement.node)?)?;
-    let failed_at = failure.last_transition_time.as_ref()?.0.to_string();
-    if cached.volume.transfer.is_some()
-        || cached.object.annotations().get(RESCUE_ANNOTATION) == Some(&failed_at)
-    {
+    if let Some(transfer) = &cached.volume.transfer {
+        // Only a recovery ends an activation that fails.
+        return (transfer.step != TransferStep::Activate).then(Vec::new);
+    }
+    let (failed_at, now) = (failure.last_transition_time.as_ref()?.0.as_second(), cx.wall_time.as_second());
+    let record = cached.object.annotations().get(RESCUE_ANNOTATION);
+    let record = record.and_then(|text| serde_json::from_str::<Vec<i64>>(text).ok());
+    let mut times =
+        record.filter(|times| times.first() == Some(&failed_at)).unwrap_or_else(|| vec![failed_at]);
+    let attempts = &times[1..];
+    if attempts.len() >= MAX_RESCUE_ATTEMPTS {
         return None;
     }
+    if attempts.last().is_some_and(|time| now.abs_diff(*time) < FAILED_RECOVERY_DELAY.as_secs()) {
+        return Some(Vec::new());
+    }
+    times.push(now);
     let transfer = VolumeTransfer::new_move(cached.object.resource_version()?, target);
     let mut annotations = VolumeChange::set_transfer(&cached.volume, transfer).to_annotations();
-    annotations[RESCUE_ANNOTATION] = json!(failed_at);
-    Some(patch_volume(&cached.object, annotations, json!({})))
+    annotations[RESCUE_ANNOTATION] = json!(json!(times).to_string());
+    Some(vec![patch_volume(&cached.object, annotations, json!({}))])
 }
 
 pub(super) fn recover_if_due(cached: &CachedVolume, cluster: &CachedCluster<'_>) -> ReconcileOutcome {
@@ -115,9 +128,9 @@ pub(super) fn recover_if_due(cached: &CachedVolume, cluster: &CachedCluster<'_>)
     let can_take_over =
         |node: &&String| ready_nodes.contains(node) && cluster.explain_obstacle(&names, node).is_none();
     if let Some(target) = cached.volume.copy_node.as_ref().filter(can_take_over)
-        && let Some(write) = request_rescue(cached, target, cx)
+        && let Some(writes) = request_rescue(cached, target, cx)
     {
-        return wait(vec![write], FAILED_RECOVERY_DELAY);
+        return wait(writes, FAILED_RECOVERY_DELAY);
     }
     let obstacles =
         ready_nodes.iter().filter_map(|node| Some((node.clone(), cluster.explain_obstacle(&names, node)?)));
