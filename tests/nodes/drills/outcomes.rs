@@ -21,6 +21,8 @@ drills! {
         missing_chart => [ResourceNotReady],
         forgotten_finalizer => [StaysTerminating],
         webhook_without_server => [WebhookFails],
+        missing_role => [RequestsFail],
+        policy_forgets_dns => [NetworkPolicy],
         invalid_files => [InvalidManifest],
         name_server_is_off => [OutsideNamesFail],
         disk_fills_up => [DiskFillsUp],
@@ -164,6 +166,28 @@ fn webhook_without_server(drill: &mut DrillRun<'_>) {
         "left",
         "kubectl delete validatingwebhookconfiguration left",
     );
+    drill.repair();
+}
+
+fn missing_role(drill: &mut DrillRun<'_>) {
+    probe_command(drill, "kubectl get pods --as system:serviceaccount:missing-role:default");
+    let grant = "kubectl create rolebinding view --clusterrole view --serviceaccount missing-role:default";
+    drill.can_correct("ServiceAccount", "default", grant);
+    drill.repair();
+}
+
+fn policy_forgets_dns(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default());
+    drill.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+          spec: {podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 80}]}]}}",
+    );
+    probe_command(
+        drill,
+        "kubectl exec deployment/app -- timeout 3 nslookup kubernetes.default.svc.cluster.local.",
+    );
+    let patch = r#"{"spec": {"egress": [{"ports": [{"port": 53, "protocol": "UDP"}]}]}}"#;
+    drill.can_correct("NetworkPolicy", "web", &format!("kubectl patch networkpolicy web -p '{patch}'"));
     drill.repair();
 }
 

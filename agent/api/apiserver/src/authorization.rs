@@ -3,6 +3,7 @@
 //!
 //! Users get permissions from RBAC roles. Nodes also get the permissions that their components need.
 
+pub(crate) mod denied_accounts;
 pub(crate) mod rbac;
 
 pub(crate) use rbac::RBAC_GROUP;

@@ -27,6 +27,7 @@ pub(crate) use health::HealthChecks;
 pub use health::{ReadinessCheck, ReadinessSource};
 pub use metrics::{ClientCertificateExpiry, ForwardedScrape};
 
+use crate::authorization::denied_accounts::DeniedAccounts;
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
 use crate::request::{NodeAuthorizationQueue, QueryParams, RequestAccount, RequestChanges, WebhookTime};
@@ -66,6 +67,7 @@ pub(crate) struct RequestHandler {
     is_leader: watch::Receiver<bool>,
     pub health: Arc<HealthChecks>,
     pub metrics: ApiServerMetrics,
+    pub denied_accounts: DeniedAccounts,
     openapi_documents: OpenApiDocuments,
     pub api_services: ApiServiceProxy,
     kubelet_proxy: Arc<KubeletProxy>,
@@ -100,6 +102,7 @@ impl RequestHandler {
                 Arc::clone(&health),
             ),
             metrics: ApiServerMetrics::default(),
+            denied_accounts: DeniedAccounts::default(),
             openapi_documents: OpenApiDocuments::default(),
             config,
             storage,
@@ -282,6 +285,7 @@ impl RequestHandler {
             }
             AuthorizationDecision::Deny(reason) => {
                 trail.record_authorization(false, &reason);
+                self.denied_accounts.record(&user.name, &reason);
                 Err(Status::forbidden(attributes.group, attributes.plural, attributes.name, &reason))
             }
         }

@@ -36,6 +36,7 @@ pub use crate::http::{
 };
 pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;
+pub use authorization::denied_accounts::DeniedAccount;
 pub use bootstrap::ApiBootstrapError;
 pub use config::ApiServerConfig;
 pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
@@ -136,6 +137,16 @@ impl ApiServer {
     /// Sets the function that adds the metrics of the controllers and the scheduler to `/metrics`.
     pub fn set_component_metrics(&self, append: impl Fn(&mut MetricsText) + Send + Sync + 'static) {
         self.requests.metrics.set_component_metrics(Box::new(append));
+    }
+
+    /// Returns the service accounts whose requests have been forbidden for `min_duration`. An account is forgotten after
+    /// `max_pause` without such a request.
+    pub fn list_denied_accounts(
+        &self,
+        min_duration: std::time::Duration,
+        max_pause: std::time::Duration,
+    ) -> Vec<DeniedAccount> {
+        self.requests.denied_accounts.list(min_duration, max_pause)
     }
 
     /// Returns why the webhook with this `clientConfig` cannot be reached, or keeps failing its calls.

@@ -17,6 +17,8 @@ use crate::names::resolv_conf;
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Lookups have to fail in this many intervals. On a node that was online, failed probes count too.
 const MIN_FAILED_INTERVALS: u32 = 3;
+/// A node that has never been online, and reports no fault, probes once in this many intervals.
+const OFFLINE_PROBE_INTERVALS: u64 = 15;
 /// A router needs a minute or two to restart.
 const FAULT_DELAY: Duration = Duration::from_secs(50);
 
@@ -31,13 +33,15 @@ pub async fn report_outside_names(
     let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::OutsideNamesFail]);
     let (mut failed_lookups, mut failed_intervals) = (0, 0);
     let mut was_online = false;
-    loop {
+    for interval in 0_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let count = metrics.upstream.failed_lookups();
         let has_new_failures = std::mem::replace(&mut failed_lookups, count) != count;
         if has_new_failures || (was_online && failed_intervals > 0) {
             failed_intervals += 1;
-        } else if was_online {
+        } else if was_online
+            || (failed_intervals < MIN_FAILED_INTERVALS && !interval.is_multiple_of(OFFLINE_PROBE_INTERVALS))
+        {
             continue;
         }
         let mut servers = config.upstream_dns.clone();

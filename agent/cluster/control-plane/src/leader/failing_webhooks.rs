@@ -54,7 +54,8 @@ async fn find_fault(api_server: &ApiServer, kind: &str, configuration: Value) ->
             );
         }
         let correction = format!(
-            "Correct the server or the {kind} {name}. Delete this configuration only if you have uninstalled its application"
+            "Correct the server or the {kind} {name}, and repeat the refused change. \
+             Delete this configuration only if you have uninstalled its application"
         );
         let explanation = format!(
             "The admission webhook {} does not work, so the API refuses the changes that the webhook has to check.",

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind, Remedy, scale_problem_delay};
+use machine_monitor::{
+    ObjectFault, ObjectFaultRegistry, ProblemKind, Remedy, UpdateImpact, scale_problem_delay,
+};
 use memchr::memmem;
 use serde::Deserialize;
 use serde_json::Value;
@@ -159,7 +161,11 @@ impl ScannedObject {
         let Self { kind, metadata, spec, status } = self;
         // The owner shows the result. For example, a Certificate keeps its failed CertificateRequests after a success.
         let is_part_of_owner = metadata.owner_references.iter().any(|owner| {
-            owner.controller == Some(true) && owner.api_version.split('/').next() == Some(group)
+            owner.controller == Some(true)
+                && owner
+                    .api_version
+                    .split_once('/')
+                    .is_some_and(|(owner_group, _)| group.ends_with(owner_group))
         });
         if is_part_of_owner || spec.suspend == true || spec.paused == true {
             return None;
@@ -194,7 +200,17 @@ impl ScannedObject {
                 namespace,
                 name,
             );
+        // A phase often belongs to the record of one run, such as a backup that a reboot has interrupted.
+        let (remedy, impact) = if condition.is_null() && group != "core" {
+            (
+                remedy.advise("If the object only records a past run, mute this problem"),
+                UpdateImpact::Harmless,
+            )
+        } else {
+            (remedy, UpdateImpact::BlocksIfNew)
+        };
         let fault = fault
+            .with_update_impact(impact)
             .with_explanation(format!("The {kind} {name} {fact}."))
             .with_remedy(remedy)
             .with_detail(texts.into_iter().filter_map(Value::as_str).collect::<Vec<_>>().join(": "));

@@ -220,7 +220,7 @@ pub(crate) fn find_expiry_fault(served: &ServedCertificate, now: Timestamp) -> O
         ))
         .run("Otherwise get a new certificate, and test its files", create.clone().words("--dry-run=client"))
         .then_run(
-            "If the test passes, remove the old certificate",
+            "If the test passes, remove the old Secret with its labels and other keys",
             RemedyCommand::kubectl(namespace, "delete secret").arg(name),
         )
         .then_run("Store the new certificate", create);

@@ -82,6 +82,7 @@ impl PendingOutcome<'_> {
         self.result = match response.body() {
             ResponseBody::Download(_) => RequestResult::Answered(response.status().as_u16()),
             _ if response.status().is_server_error() => RequestResult::Unanswered(response.status().as_u16()),
+            _ if response.status().is_informational() => RequestResult::Answered(response.status().as_u16()),
             _ => RequestResult::NotForwarded,
         };
     }
@@ -219,8 +220,8 @@ fn describe_fault(route: &Route, history: &RequestHistory, services: &[Arc<Servi
     let result = history.last_failure?;
     let fact = match result {
         RequestResult::Answered(status) => format!("The application answers with the status {status}"),
-        RequestResult::Unanswered(status) if history.has_probe_failed => {
-            format!("The ingress gets no answer from the application, and sends the status {status}")
+        RequestResult::Unanswered(_) if history.has_probe_failed => {
+            "The ingress gets no answer from the application".to_owned()
         }
         RequestResult::Unanswered(status) => format!("The ingress sends the status {status}"),
         RequestResult::Abandoned | RequestResult::NotForwarded => return None,
@@ -236,7 +237,10 @@ fn describe_fault(route: &Route, history: &RequestHistory, services: &[Arc<Servi
         remedy = remedy.inspect("Read the application's log", logs);
         if matches!(result, RequestResult::Unanswered(_)) {
             let policies = RemedyCommand::kubectl(namespace, "describe networkpolicies");
-            remedy = remedy.inspect("See whether a NetworkPolicy keeps the ingress out", policies);
+            remedy = remedy
+                .inspect("See whether a NetworkPolicy keeps the ingress out", policies)
+                .advise("Check that the application listens on all addresses instead of 127.0.0.1")
+                .advise("If the application hangs, restart it");
         }
     } else {
         remedy = remedy.advise("Check the server outside of the cluster to which the site leads");

@@ -55,6 +55,8 @@ pub(super) struct RequestHistory {
     has_recovered: bool,
     /// An application can fail only for the probe, which lacks the headers of a sign-in.
     is_probe_contradicted: bool,
+    /// False while clients have only given up. Any answer to the probe then shows that the application does not hang.
+    has_visit_failed: bool,
     needs_probe: bool,
     age_rounds: u32,
     failed_rounds: u32,
@@ -68,12 +70,14 @@ fn hash_path(path: &str) -> u64 {
 impl RequestHistory {
     pub fn record_request(&mut self, path: &str, result: RequestResult) {
         if result.is_failure() {
-            self.is_probe_contradicted &= path != "/";
+            self.is_probe_contradicted &= path != "/" && self.has_working_path;
+            self.has_visit_failed = true;
             self.record_failure(path, result);
         } else if let RequestResult::Answered(status) = result {
             let has_failed = self.failed_paths.contains(&hash_path(path));
-            self.is_probe_contradicted |= path == "/";
-            self.has_recovered |= has_failed;
+            let is_recovery = has_failed || (!self.has_visit_failed && status < 400);
+            self.is_probe_contradicted |= path == "/" || is_recovery;
+            self.has_recovered |= is_recovery;
             self.has_working_path |= !has_failed && status < 300;
             // A broken application still redirects, and still answers scanners with 404.
             if has_failed || status < 300 {
@@ -89,7 +93,9 @@ impl RequestHistory {
         if !result.is_failure() {
             self.has_recovered |= self.has_probe_failed;
             self.has_working_path |= matches!(result, RequestResult::Answered(..300));
-        } else if !self.is_probe_contradicted || matches!(result, RequestResult::Unanswered(_)) {
+        } else if !self.is_probe_contradicted
+            && (self.has_visit_failed || matches!(result, RequestResult::Unanswered(_)))
+        {
             self.has_probe_failed = true;
             self.record_failure("/", result);
         }
@@ -198,6 +204,20 @@ mod tests {
         history.record_new_endpoints();
         assert!(run(&mut history, 1000, &[("/scan", 404)], Answered(200)));
         assert!(!run(&mut history, 1, &[("/a", 200)], Answered(200)));
+    }
+
+    #[test]
+    fn backend_without_a_start_page_is_judged_by_its_visitors() {
+        for (visit, later_visits, probe) in [
+            (Abandoned, &[][..], Answered(500)),
+            (Abandoned, &[("/ws", 101)], Unanswered(502)),
+            (Answered(500), &[("/api", 200)], Answered(500)),
+        ] {
+            let mut history = RequestHistory::default();
+            history.record_request("/api", visit);
+            run(&mut history, 1, later_visits, probe);
+            assert!(!run(&mut history, 50, &[], probe), "{visit:?} {probe:?}");
+        }
     }
 
     #[test]
