@@ -193,6 +193,11 @@ impl ProblemCollector {
         self.indexes_by_id.get(&object.problem_key(kind).to_id()).copied().map(ProblemCause::Listed)
     }
 
+    /// Whether the object that causes a problem has this kind, such as `Service`.
+    pub(crate) fn is_problem_of_kind(&self, cause: ProblemCause, object_kind: &str) -> bool {
+        matches!(cause, ProblemCause::Listed(index) if self.problems[index].key.kind == object_kind)
+    }
+
     pub(crate) fn cause_of(&self, object: &ObjectKey) -> Option<ProblemCause> {
         self.causes.get(object).copied()
     }

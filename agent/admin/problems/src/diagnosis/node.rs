@@ -12,6 +12,10 @@ use crate::text::sanitize_optional_name;
 
 /// A diagnosis names this many claims with a copy, and as many without one, so that its text is not truncated.
 const MAX_NAMED_CLAIMS: usize = 4;
+const POWER_CYCLE_STEP: &str = "A restart takes a few minutes. After 15 minutes, switch the node off and on, which starts its previous system";
+const NETWORK_STEP: &str =
+    "If it is on, check its network connection, and that no other device has its address";
+const JOIN_STEP: &str = "Join it with the address of a running node. If it needs a token, `kube-config token` on that node prints one";
 
 /// The most serious condition of a node that does not work normally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,18 +74,45 @@ pub fn diagnose_node(node: &Node, is_upgrading: bool) -> Option<Diagnosis> {
     let name = sanitize_optional_name(node.metadata.name.as_deref());
     let trouble = find_node_trouble(node)?;
     let (symptom, consequence, remedy) = match trouble {
-NodeTrouble::Silent if is_upgrading => ("has not returned from its upgrade yet", "so its pods do not run",
- Remedy::new().physical("A restart takes a few minutes. After 15 minutes, switch the node off and on, which starts its previous system", PhysicalTask::PowerCycle)),
-NodeTrouble::Silent => ("no longer reports its state", "and the cluster cannot tell why. Its pods count as stopped",
- Remedy::new().physical(format!("If {name} is off, switch it on"), PhysicalTask::PowerOn)
- .physical("If it is on, check its network connection, and that no other device has its address", PhysicalTask::CheckNetwork).inspect_agent_log()),
-NodeTrouble::NotReady => ("is not ready", "and cannot start pods", Remedy::new().inspect("See the faults of the node", "kube-config info").inspect_agent_log()),
-NodeTrouble::MemoryPressure => ("has little free memory", "and evicts pods",
- Remedy::new().inspect("See which pods use the most memory", "kubectl top pods -A --sort-by=memory").advise("Stop such a pod, or set its `resources.limits.memory`")),
-NodeTrouble::DiskPressure => ("has little free disk space", "and evicts pods",
- Remedy::new().inspect("See the size of each volume", "kube-config volume ls").physical(format!("Delete files on {name} that you do not need"), PhysicalTask::FreeDiskSpace)),
-NodeTrouble::PidPressure => ("runs too many processes", "and evicts pods", Remedy::new().inspect("Look for the program that starts them", "ps -eLf")),
-};
+        NodeTrouble::Silent if is_upgrading => (
+            "has not returned from its upgrade yet",
+            "so its pods do not run",
+            Remedy::new().physical(POWER_CYCLE_STEP, PhysicalTask::PowerCycle),
+        ),
+        NodeTrouble::Silent => (
+            "no longer reports its state",
+            "and the cluster cannot tell why. Its pods count as stopped",
+            Remedy::new()
+                .physical(format!("If {name} is off, switch it on"), PhysicalTask::PowerOn)
+                .physical(NETWORK_STEP, PhysicalTask::CheckNetwork)
+                .inspect_agent_log(),
+        ),
+        NodeTrouble::NotReady => (
+            "is not ready",
+            "and cannot start pods",
+            Remedy::new().inspect("See the faults of the node", "kube-config info").inspect_agent_log(),
+        ),
+        NodeTrouble::MemoryPressure => (
+            "has little free memory",
+            "and evicts pods",
+            Remedy::new()
+                .inspect("See which pods use the most memory", "kubectl top pods -A --sort-by=memory")
+                .advise("Stop such a pod, or set its `resources.limits.memory`"),
+        ),
+        NodeTrouble::DiskPressure => (
+            "has little free disk space",
+            "and evicts pods",
+            Remedy::new().inspect("See the size of each volume", "kube-config volume ls").physical(
+                format!("Delete files on {name} that you do not need"),
+                PhysicalTask::FreeDiskSpace,
+            ),
+        ),
+        NodeTrouble::PidPressure => (
+            "runs too many processes",
+            "and evicts pods",
+            Remedy::new().inspect("Look for the program that starts them", "ps -eLf"),
+        ),
+    };
     let ready = node_condition(node, "Ready").filter(|condition| condition.status == "False");
     let message = ready.and_then(|condition| condition.message.as_deref()).unwrap_or_default();
     let is_down = matches!(trouble, NodeTrouble::Silent | NodeTrouble::NotReady);
@@ -115,8 +146,12 @@ pub fn diagnose_lost_node(name: &str, node: Diagnosis, claims: &[StrandedClaim])
     }
     let join = RemedyCommand::new("kube-config enable-worker").input(OwnerInput::NodeAddress);
     let mut steps = Remedy::new()
-.physical(format!("If {name} no longer boots, keep its card, and start it with a new card and the same name"), PhysicalTask::ReplaceCard)
-.then_run("Join it with the address of a running node. If it needs a token, `kube-config token` on that node prints one", join).on_node(name);
+        .physical(
+            format!("If {name} no longer boots, keep its card, and write a new card with its name"),
+            PhysicalTask::ReplaceCard,
+        )
+        .then_run(JOIN_STEP, join)
+        .on_node(name);
     if claims.is_empty() {
         steps = steps.run(
             "Only if the node is off and will not return, remove it",

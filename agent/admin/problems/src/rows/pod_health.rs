@@ -94,7 +94,9 @@ impl RepeatedCrash {
         let run_time = end_time.duration_since(start_time);
         let is_intended =
             end.exit_code == 0 && (is_init_container(pod, container) || run_time >= MIN_INTENDED_RUN_TIME);
-        (end_count >= 2 && !is_intended && !is_ended_by_reboot(end)).then(|| Self {
+        // The earlier end before a long run is often a reboot.
+        let min_end_count = if run_time >= MIN_INTENDED_RUN_TIME { 3 } else { 2 };
+        (end_count >= min_end_count && !is_intended && !is_ended_by_reboot(end)).then(|| Self {
             container: sanitize_name(&container.name),
             end_count,
             start_time: ObjectTime(Some(start_time)),

@@ -41,6 +41,7 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
                 key.correction_step("To keep the log of another run, raise `ttlSecondsAfterFinished`");
             let diagnosis =
                 Diagnosis::new("The Job has failed, and was deleted with its log after its TTL.", remedy)
+                    .with_fact("This entry expires after an hour, also without a successful run.")
                     .with_headline(format!("The Job {key} has failed"));
             add_failure(problems, key, Some(diagnosis), sources);
         }
@@ -70,11 +71,8 @@ fn add_failure(
 ) {
     let Some(diagnosis) = diagnosis.filter(|_| problems.cause_of(&key).is_none()) else { return };
     let pods = sources.pods_of(&key);
-    let cause = problems.add_harmless_problem(
-        ProblemKind::PodsFail,
-        key,
-        diagnosis.with_severity(ProblemSeverity::AtRisk),
-    );
+    let severity = diagnosis.severity.unwrap_or(ProblemSeverity::AtRisk);
+    let cause = problems.add_harmless_problem(ProblemKind::PodsFail, key, diagnosis.with_severity(severity));
     for pod in pods.iter().filter(|pod| pod.phase != "Succeeded") {
         problems.add_unnamed_object(cause, pod.key());
     }
@@ -143,7 +141,11 @@ fn judge_cron_job(cron_job: &CronJobRow, sources: &ProblemSources<'_>) -> Option
             "The schedule matches no date.",
             key.correction_step("Correct `schedule`, or set `suspend`"),
         );
-        return Some(diagnosis.with_headline(format!("The CronJob {key} never runs")));
+        return Some(
+            diagnosis
+                .with_headline(format!("The CronJob {key} never runs"))
+                .with_severity(ProblemSeverity::Advice),
+        );
     } else if is_idle
         && cron_job.next_run_time > last_success
         && cron_job.next_run_time.is_past_by(start_delay(), now)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, UpdateImpact};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind, ProblemSeverity, UpdateImpact};
 use volume_rules::{StoredVolumeKind, find_newest_copy};
 
 use super::{ProblemSources, add_pod_with_workload};
@@ -143,9 +143,12 @@ fn add_node_problem(
     } else {
         node.problem_key(reason)
     };
+    // An overlap that stops no pods can last for years.
+    let is_tolerable =
+        reason == ProblemKind::RangeOverlap.reason() && diagnosis.severity != Some(ProblemSeverity::Down);
     let cause = problems.add_problem_with_key(key, node, diagnosis);
     // An update needs only the leader's clock, which the leader checks itself.
-    if reason != ProblemKind::NoTimeServer.reason() {
+    if reason != ProblemKind::NoTimeServer.reason() && !is_tolerable {
         problems.set_update_impact(cause, UpdateImpact::Blocks);
     }
     cause
@@ -209,15 +212,12 @@ fn diagnose_node_with_volumes<'a>(
         NodeTrouble::Silent => {
             let explains = |fault: &NodeFault| fault.is(ProblemKind::MembershipLost);
             find_reported_cause(&node.name, machines, explains).unwrap_or_else(|| {
-                let diagnosis = if machines.machine(&node.name).is_some() {
-                    diagnose_answering_node(&node.name)
-                } else {
-                    diagnosis
+                let claims = stranded_claims(&node.name, sources);
+                let diagnosis = match machines.machine(&node.name) {
+                    Some(_) => diagnose_answering_node(&node.name),
+                    None => diagnose_lost_node(&node.name, diagnosis, &claims),
                 };
-                (
-                    ProblemKind::NodeLost.reason(),
-                    diagnose_lost_node(&node.name, diagnosis, &stranded_claims(&node.name, sources)),
-                )
+                (ProblemKind::NodeLost.reason(), diagnosis)
             })
         }
         NodeTrouble::NotReady => {

@@ -14,7 +14,7 @@ use crate::diagnosis::objects::{
 };
 use crate::diagnosis::pod::FailureStage;
 use crate::object_key::ObjectKey;
-use crate::rows::{IngressRow, PodRow};
+use crate::rows::{IngressRow, PodRow, ServiceRow};
 
 /// A claim that waits for its first pod, or whose pod finds no node for another reason, has no problem.
 pub(super) fn add_claim_problems(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
@@ -82,9 +82,26 @@ pub(super) fn add_service_problems(problems: &mut ProblemCollector, sources: &Pr
             pod.is_ready && !pod.is_terminating() && !pod.health.transition_time.is_within(start_delay(), now)
         });
         if (!selects_pods || has_ready_pod) && !service.creation_timestamp.is_within(error_delay(), now) {
-            let diagnosis = diagnose_service_without_endpoints(&key, selects_pods);
+            let diagnosis = diagnose_service_without_endpoints(&key, selects_pods)
+                .with_severity(severity_without_endpoints(service, cache));
             problems.add_problem(ProblemKind::NoEndpoints, key, diagnosis);
         }
+    }
+}
+
+/// Charts and operators create internal Services that select no pod by design, most of them headless.
+fn severity_without_endpoints(service: &ServiceRow, cache: &ClusterCache) -> ProblemSeverity {
+    let ingresses = cache.ingresses.rows().filter(|ingress| ingress.namespace == service.namespace);
+    let mut route_backends = cache.http_routes.rows().flat_map(|route| &route.backend_services);
+    let is_published = service.type_ != "ClusterIP"
+        || ingresses
+            .flat_map(|ingress| &ingress.backends)
+            .any(|backend| backend.service_name == service.name)
+        || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name);
+    match service.cluster_ip.as_str() {
+        _ if is_published => ProblemSeverity::Down,
+        "None" => ProblemSeverity::Advice,
+        _ => ProblemSeverity::AtRisk,
     }
 }
 

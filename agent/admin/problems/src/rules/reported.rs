@@ -25,8 +25,15 @@ pub(super) fn add_reported_problems(
     for (node_name, fault) in
         faults.filter(|(_, fault)| is_selected(fault) && !is_diagnosed(sources.cache, fault))
     {
+        if is_symptom_of_lost_keys(sources, node_name, fault) {
+            continue;
+        }
         let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
-        if let Some(cause) = find_node_cause(problems, sources.cache, fault) {
+        // The failed requests of a site are a symptom if the site already belongs to the problem of its backend.
+        let backend_cause = problems.cause_of(&key).filter(|cause| {
+            fault.is(ProblemKind::RequestsFail) && problems.is_problem_of_kind(*cause, "Service")
+        });
+        if let Some(cause) = backend_cause.or_else(|| find_node_cause(problems, sources.cache, fault)) {
             problems.add_named_object(cause, key);
             continue;
         }
@@ -57,6 +64,14 @@ fn update_impact_of(fault: &ObjectFault) -> UpdateImpact {
         (UpdateImpact::Unknown, _) => UpdateImpact::BlocksIfNew,
         (impact, _) => impact,
     }
+}
+
+/// A node without its storage keys cannot read the settings, which the owner must not be told to replace.
+fn is_symptom_of_lost_keys(sources: &ProblemSources<'_>, node_name: &str, fault: &ObjectFault) -> bool {
+    use ProblemKind::{BackupFailed, NotificationSettingsInvalid, SettingsNotApplied, StorageKeysLost};
+    let machine = sources.machines.machine(node_name);
+    [BackupFailed, NotificationSettingsInvalid, SettingsNotApplied].into_iter().any(|kind| fault.is(kind))
+        && machine.is_some_and(|machine| machine.report.faults.iter().any(|fault| fault.is(StorageKeysLost)))
 }
 
 /// Whether the objects of the API show the same fault.

@@ -365,6 +365,8 @@ fn only_a_fault_that_breaks_a_backend_affects_its_sites() {
     for (reason, affects_site) in [("TargetPortClosed", true), ("NoAddress", false)] {
         cluster.report_object_faults("a", vec![object_fault("Service", "web", reason)]);
         assert_eq!(cluster.problems()[0].affects("Ingress", "default", "site"), affects_site, "{reason}");
+        cluster.report_object_faults("b", vec![object_fault("Ingress", "site", "RequestsFail")]);
+        assert_eq!(cluster.ids().len(), if affects_site { 1 } else { 2 });
     }
 }
 

@@ -91,6 +91,8 @@ fn add_failing_pods(problems: &mut ProblemCollector, workload: &ObjectKey, sourc
 /// The steps for a pod that no controller replaces after a correction.
 fn replacement_steps(pod: &PodRow, workload: &ObjectKey) -> Remedy {
     match workload.kind.as_str() {
+// An init container that still runs may be migrating data.
+"StatefulSet" if pod.health.unready_container.as_ref().is_some_and(|container| container.is_init) => { Remedy::new().advise("Wait while the init container makes progress. After a correction, delete the pod") }
         "StatefulSet" => Remedy::new().run(
             "A StatefulSet does not update a pod that is not ready. After a correction, replace the pod, which keeps its claims",
             pod.key().kubectl_command("delete"),

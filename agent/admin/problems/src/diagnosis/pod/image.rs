@@ -4,6 +4,8 @@ use machine_monitor::{PhysicalTask, Remedy};
 
 use super::PodFailure;
 
+const MISSING_IN_ONE_SOURCE: &str = "The image or its tag does not exist in one source, such as a mirror, and the node cannot reach another source.";
+
 pub fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
     // The name of the image can contain any of the texts. A bare status code could be part of a port or a digest.
     let cause = message.rsplit_once(image).map_or(message, |(_, cause)| cause).to_lowercase();
@@ -40,9 +42,11 @@ pub fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
     ]) {
         let text = "Check that the registry runs, and that the node's internet connection works";
         let failure = match is_missing {
-true => PodFailure::new("The image or its tag does not exist in one source, such as a mirror, and the node cannot reach another source.").with_correction("Correct `image:` if its name or tag is wrong"),
-false => PodFailure::new("The node lacks the image, and cannot reach the registry.").with_correction("If the registry, the name or the tag is wrong, correct `image:`"),
-};
+            true => PodFailure::new(MISSING_IN_ONE_SOURCE)
+                .with_correction("Correct `image:` if its name or tag is wrong"),
+            false => PodFailure::new("The node lacks the image, and cannot reach the registry.")
+                .with_correction("If the registry, the name or the tag is wrong, correct `image:`"),
+        };
         failure.with_steps(Remedy::new().physical(text, PhysicalTask::CheckServer))
     } else if is_missing {
         PodFailure::new("The image or its tag does not exist.").with_correction("Correct `image:`")
