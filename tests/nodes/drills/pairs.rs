@@ -51,6 +51,9 @@ fn run_round(seed: u64) {
         cause_fault(&mut drill, node);
         drill.wait_for_outage();
     }
+    // The second fault can hide the first fault, which must not count as its end.
+    drill.assert_problems_stay();
+    drill.wait_for_outage();
     drill.shuffle_steps(random);
     drill.repair();
 }
