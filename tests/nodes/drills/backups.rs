@@ -21,6 +21,15 @@ drills! {
         erased_repository => [BackupFailed],
         moved_repository_files => [BackupCheckFailed, BackupsRepaired],
         interrupted_restore => [RestoreUnfinished],
+        old_image_of_the_card => [BackupTargetShared],
+    }
+
+    // At this speed, a backup is overdue after 90 seconds.
+    #[ignore = "slow: hack/test --full"]
+    fn missed_backups() {
+        DrillCluster::start_with_environment("drill-overdue", "--nodes 1", "BRAMBLE_NOTIFY_SPEED=1440")
+    } run_in_turn {
+        overdue_backup => [BackupOverdue],
     }
 }
 
@@ -142,4 +151,26 @@ fn interrupted_restore(drill: &mut DrillRun<'_>) {
     drill.run(&format!("! kube-config auto-backup restore --namespace {}", drill.namespace));
     drill.run("kubectl delete validatingadmissionpolicybinding frozen");
     drill.repair();
+}
+
+/// An earlier image of the card runs for one backup, and then the real card returns.
+fn old_image_of_the_card(drill: &mut DrillRun<'_>) {
+    let _server = enable_backups(drill);
+    let swap_cards = "mv raft raft.swap; mv raft.other raft; mv raft.swap raft.other";
+    for script in ["cp -a raft raft.other", swap_cards, swap_cards] {
+        drill.cluster.change_data_directory(1, script);
+        drill.cluster.wait_for_healthy_agent(1);
+        drill.run(RUN);
+    }
+    drill.repair_risk();
+    // The remedy has left the backups of this copy on.
+    drill.run(RUN);
+}
+
+fn overdue_backup(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume());
+    let _server = enable_backups(drill);
+    drill.run("kubectl exec deployment/app -- sh -c 'echo saved >/data/new'");
+    drill.repair_risk();
+    assert_eq!(read_saved_file(drill, "new"), "saved");
 }

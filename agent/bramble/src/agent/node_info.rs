@@ -6,6 +6,7 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
+use data_disk::UnsuitableFileSystem;
 use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 
 use super::NodeAgent;
@@ -95,7 +96,7 @@ impl NodeAgent {
             ProblemKind::DataDirectory,
             impact,
             error.to_string(),
-            Remedy::new().advise(error.remedy()),
+            data_directory_remedy(&error),
         ))
     }
 
@@ -107,5 +108,20 @@ impl NodeAgent {
             message,
             Remedy::new().inspect("No pod can start until then. Check the machine", "kube-config check"),
         ))
+    }
+}
+
+/// Unlike a node that is about to join, a member has a state, which has to move with the directory.
+fn data_directory_remedy(error: &UnsuitableFileSystem) -> Remedy {
+    const CONFIG_FILE: &str = "/etc/bramble/config.toml";
+    match error {
+        UnsuitableFileSystem::Overlay(_) => Remedy::new()
+            .run("Turn the overlay off. On Raspberry Pi OS, type", "raspi-config nonint do_overlayfs 1")
+            .run("When the overlay is turned off, restart the node", "reboot")
+            .advise("To use the overlay again, first move the data with `kube-config data-disk`"),
+        UnsuitableFileSystem::InMemory(_) | UnsuitableFileSystem::RejectedByOverlayfs(_) => Remedy::new()
+            .advise("To keep the data, stop the agent, and copy the directory to a disk with ext4")
+            .correct_file(format!("Set data_dir in {CONFIG_FILE} to a directory on ext4"), CONFIG_FILE)
+            .then_run("Then restart the agent", "systemctl restart bramble"),
     }
 }

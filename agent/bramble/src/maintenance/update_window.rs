@@ -23,7 +23,7 @@ use update_bundle::TrustedKeys;
 use upgrade::manual::direct_manual_upgrades;
 use upgrade::window::{
     UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateResult, UpdateWindowError,
-    UpdateWindowRecord, failing_window_fault, list_all_problems,
+    UpdateWindowRecord, failing_window_fault, invalid_record_fault, list_all_problems,
 };
 
 use super::store_waits::{run_while_leading, wait_for_change};
@@ -67,7 +67,7 @@ impl UpdateWindowTask {
         let fault_kv = kv.clone();
         let _finder = self.faults.add_finder(move || match read_record(&fault_kv) {
             Ok(record) => Vec::from_iter(record.find_fault(Timestamp::now())),
-            Err(error) => vec![failing_window_fault(sys::format_error_chain(&error))],
+            Err(error) => vec![invalid_record_fault(sys::format_error_chain(&error))],
         });
         let step_faults = self.faults.add_reporter(STEP_FAULT_DELAY);
         let mut director = UpdateDirector::new(self);

@@ -74,10 +74,12 @@ impl PodEncryption {
                 format!(
                     "the packets of pods are no longer encrypted, because {configured_nodes} left the cluster"
                 ),
-                Remedy::new().correct_file(
-                    "Set `encrypt_pod_traffic` in /etc/bramble/config.toml, and restart the agent",
-                    "/etc/bramble/config.toml",
-                ),
+                Remedy::new()
+                    .correct_file(
+                        "Set `encrypt_pod_traffic` in /etc/bramble/config.toml",
+                        "/etc/bramble/config.toml",
+                    )
+                    .then_run("Then restart the agent", "systemctl restart bramble"),
             )),
             EncryptionState::Failed(error) => Some(NodeFault::new(
                 ProblemKind::PodEncryption,
@@ -85,9 +87,11 @@ impl PodEncryption {
                 format!(
                     "packets to the pods of other nodes are dropped, because they cannot be encrypted ({error})"
                 ),
-                Remedy::new().advise("Correct that, and restart the agent").advise(format!(
-                    "Or remove `encrypt_pod_traffic` from /etc/bramble/config.toml on {configured_nodes}"
-                )),
+                Remedy::new().run("Correct that, and restart the agent", "systemctl restart bramble").advise(
+                    format!(
+                        "Or remove `encrypt_pod_traffic` from /etc/bramble/config.toml on {configured_nodes}"
+                    ),
+                ),
             )),
             EncryptionState::On(_) => {
                 let lacks_key = |node: &&Arc<Node>| is_node_ready(node) && public_key_of_node(node).is_none();

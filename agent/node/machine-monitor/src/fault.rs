@@ -45,6 +45,7 @@ impl NodeFault {
     /// The steps of `remedy` that name no node are meant for the node that has the fault.
     pub fn new(kind: ProblemKind, impact: FaultImpact, message: impl Into<String>, remedy: Remedy) -> Self {
         let name = kind.reason().to_owned();
+        debug_assert!(remedy.is_declared_for(&name), "{name} declares no command");
         Self { name, impact, message: message.into(), remedy: remedy.to_string(), remedy_steps: remedy }
     }
 

@@ -124,6 +124,7 @@ impl ObjectFault {
 
     #[must_use]
     pub fn with_remedy(self, remedy: Remedy) -> Self {
+        debug_assert!(remedy.is_declared_for(&self.reason), "{} declares no command", self.reason);
         Self { next_step: remedy.to_string(), remedy_steps: remedy, ..self }
     }
 
@@ -303,6 +304,13 @@ mod tests {
 
     fn fault(name: &str, detail: &str) -> ObjectFault {
         ObjectFault::new(ProblemKind::SiteRefused, "Ingress", "default", name).with_detail(detail)
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "Refused declares no command")]
+    fn undeclared_command_is_refused() {
+        let _ = fault("shop", "").with_remedy(Remedy::new().run("Restart the node", "reboot"));
     }
 
     #[test]

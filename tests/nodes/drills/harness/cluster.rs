@@ -85,6 +85,16 @@ impl DrillCluster {
         assert_eq!(output.code, 0, "{line}: {}", output.stderr);
     }
 
+    /// Cuts the power of a node, runs a script in its data directory, and starts the node.
+    #[track_caller]
+    pub fn change_data_directory(&self, node: usize, script: &str) {
+        self.node_actions(node, "--kill");
+        let directory = self.host_directory().join(format!("n{node}/disk/var/lib/bramble"));
+        let output = self.run_on_host(&format!("set -e; cd {}; {script}", directory.display()));
+        assert_eq!(output.code, 0, "{script}: {}", output.stderr);
+        self.node_actions(node, "--start");
+    }
+
     pub(super) fn replace_card(&self, node: usize) {
         self.node_actions(node, "--kill --wipe --start");
         self.write_owner_kubeconfig(node);

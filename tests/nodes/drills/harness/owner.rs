@@ -142,7 +142,12 @@ impl<'a> Owner<'a> {
         };
         let node = self.choose_node(&command.node);
         let is_skipped = self.skipped_words.iter().any(|word| line.contains(word));
-        if is_skipped || command.program() == "journalctl" || self.cluster.node_pid(node).is_none() {
+        let is_outside_of_lab = !command.node.is_empty() && node_number(&command.node).is_none();
+        if is_skipped
+            || is_outside_of_lab
+            || command.program() == "journalctl"
+            || self.cluster.node_pid(node).is_none()
+        {
             return Ok(false);
         }
         println!("{}: the owner types on node{node}: {line}", self.namespace);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use agent_socket::ListedProblem;
-use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, RemedyAction};
+use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity};
 use rand::rngs::StdRng;
 
 use super::application::Application;
@@ -289,13 +289,8 @@ impl<'a> DrillRun<'a> {
         if problem.severity != ProblemSeverity::Down {
             self.ids_of_risks.insert(problem.id.clone());
         }
-        // The test of the coverage relies on the table of kinds.
-        let has_command =
-            problem.remedy.steps.iter().any(|step| matches!(step.action, Some(RemedyAction::Run(_))));
-        let is_declared =
-            ProblemKind::ALL.iter().any(|kind| kind.reason() == problem.key.reason && kind.has_command());
         assert!(
-            is_declared || !has_command,
+            problem.remedy.is_declared_for(&problem.key.reason),
             "ProblemKind declares no command for {}",
             self.describe(problem)
         );

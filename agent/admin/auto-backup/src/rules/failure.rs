@@ -220,11 +220,7 @@ impl FailureCause {
                 "Set up the backups again with your recovery key",
                 RemedyCommand::new("kube-config auto-backup enable --key").input(OwnerInput::KeyFile),
             ),
-            Self::Superseded => remedy.advise(
-                "If the restore was a rehearsal, turn off the rehearsal. Otherwise join the restored \
-                 cluster with `kube-config disable-node --force` and `kube-config enable-worker \
-                 ADDRESS` on each old node.",
-            ),
+            Self::Superseded => remedy.advise("If the restore was a rehearsal, turn off the rehearsal."),
             Self::Other => remedy.inspect("Read the error", "kube-config auto-backup"),
         }
     }
@@ -244,6 +240,15 @@ impl FailureCause {
             Self::TargetNodeSilent => change_target(
                 "If the node is lost, connect the disk to another node, and set the target there",
             ),
+            Self::Superseded => Remedy::new()
+                .run(
+                    "Only if the restored cluster is the real cluster, take each old node out",
+                    "kube-config disable-node --force",
+                )
+                .then_run(
+                    "Then join each old node to the restored cluster",
+                    RemedyCommand::new("kube-config enable-worker").input(OwnerInput::NodeAddress),
+                ),
             Self::OwnStorage => change_target("Otherwise choose another disk"),
             Self::Unrepaired | Self::Unreadable => change_target(
                 "If the target keeps failing, keep it and its recovery key, and choose another target",

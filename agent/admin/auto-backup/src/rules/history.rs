@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use agent_socket::{BackupLineage, BackupSnapshot, HistoryRelation};
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
+use super::failure::RUN_COMMAND;
 use super::record::BackupRecord;
 
 const UNNAMED: &str = BackupLineage::UNNAMED_HISTORY;
@@ -154,13 +155,15 @@ impl BackupHistory {
     pub(crate) fn find_fault(&self) -> Option<ObjectFault> {
         let explanation = "A second copy of this cluster, such as a rehearsal or an old card, makes backups to the same \
                            target. The backups of both copies are kept apart.";
-        // The command is no action, because it would end the backups if it were typed on this copy.
-        let advice = "Type `kube-config auto-backup disable` on the copy that you do not use. This problem ends with \
-                      the first backup that finds nothing new from that copy.";
+        // Without a place, the command would count as valid on any node, where it would end this cluster's backups.
+        let disable = RemedyCommand::new("kube-config auto-backup disable").on_node("the unused copy");
+        let remedy = Remedy::new()
+            .run("If the copy that you do not use still runs, turn its backups off", disable)
+            .run("A backup that finds nothing new from that copy ends this problem", RUN_COMMAND);
         self.has_other_writer.then(|| {
             ObjectFault::of_cluster(ProblemKind::BackupTargetShared)
                 .with_explanation(explanation)
-                .with_remedy(Remedy::new().advise(advice))
+                .with_remedy(remedy)
                 .with_update_impact(UpdateImpact::Harmless)
         })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
 
@@ -131,12 +131,12 @@ impl BackupRecord {
         if let Some(failure) = &self.failure {
             let fault = cluster_fault(ProblemKind::BackupFailed, "The backup has failed");
             faults.push(failure.complete_fault(fault, RUN_COMMAND));
-        } else if now.duration_since(self.finished_at).unsigned_abs() > MAX_BACKUP_AGE {
+        } else if now.duration_since(self.finished_at).unsigned_abs() > scale_problem_delay(MAX_BACKUP_AGE) {
             let explanation =
                 format!("No backup has ended within the last {} hours.", MAX_BACKUP_AGE.as_secs() / 3600);
             let remedy = Remedy::new()
-                .advise("Leave the cluster on, because it repeats a missed backup automatically.")
-                .inspect("See whether a backup is running", "kube-config auto-backup");
+                .inspect("See whether a backup is running", "kube-config auto-backup")
+                .run("If no backup is running, start a backup", RUN_COMMAND);
             faults.push(cluster_fault(ProblemKind::BackupOverdue, &explanation).with_remedy(remedy));
         }
         if let Some(failure) = &self.check_failure {

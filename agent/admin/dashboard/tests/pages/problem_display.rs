@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::{TestDashboard, assert_contains, test_dashboard};
 
 fn fault(name: &str, severity: ProblemSeverity) -> ObjectFault {
-    ObjectFault::new(ProblemKind::SiteRefused, "Gadget", "default", name).with_severity(severity)
+    ObjectFault::new(ProblemKind::CertificateExpired, "Gadget", "default", name).with_severity(severity)
 }
 
 fn dashboard_with_faults(faults: Vec<ObjectFault>) -> TestDashboard {

@@ -109,10 +109,11 @@ pub(crate) fn find_cluster_faults(record: &SettingsRecord, nodes: &NodeAnswers) 
             let explanation = format!(
                 "{node} shows its status page to everyone, because its agent has an earlier version."
             );
-            let correction = format!(
-                "Upgrade {node}, or set `status_page.anonymous = false` in its {CONFIG_FILE} and restart its agent."
-            );
-            let remedy = Remedy::new().correct_file(correction, CONFIG_FILE);
+            let correction =
+                format!("Upgrade {node}, or set `status_page.anonymous = false` in its {CONFIG_FILE}.");
+            let remedy = Remedy::new()
+                .correct_file(correction, CONFIG_FILE)
+                .then_run("Then restart its agent", RESTART_COMMAND);
             faults.push(new_fault(Some(node), ProblemKind::StatusPageOpen, explanation, remedy));
         }
     }

@@ -17,7 +17,7 @@ pub use automatic::find_node_updates;
 pub use director::{UpdateDirector, UpdateHost, list_all_problems};
 pub use record::{
     NodeUpdate, RunningUpdate, StoppedUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
-    UpdateWindowSettings, UpdateWindowState,
+    UpdateWindowSettings, UpdateWindowState, invalid_record_fault,
 };
 pub use result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 pub use schedule::{InvalidWindowError, WeeklyWindow};

@@ -8,10 +8,10 @@ use api_client::{ApiClient, ApiError, ResourceApi};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube_core::ObjectMeta;
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, Remedy, RemedyCommand, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 
-use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};
+use super::result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 use super::schedule::WeeklyWindow;
 
 /// One failed request to the update index must not wake the owner.
@@ -42,6 +42,17 @@ pub enum UpdateWindowError {
         "any node can direct an automatic update, so the update index has to be an http(s) address instead of {0}"
     )]
     LocalIndex(String),
+}
+
+/// Returns the problem of a ConfigMap that cannot be parsed.
+pub fn invalid_record_fault(detail: String) -> ObjectFault {
+    let fault = failing_window_fault(detail);
+    let delete = RemedyCommand::kubectl(NAMESPACE, "delete configmap").arg(NAME);
+    let remedy = Remedy::new()
+        .run("Delete the invalid state", delete)
+        .advise("Then set the window again")
+        .continuing_previous_step();
+    fault.with_remedy(remedy)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,7 +206,9 @@ impl UpdateWindowRecord {
         if self.settings != before.settings || self.state.running.is_some() {
             return Some(RUNNING_STEP_INTERVAL);
         }
-        (!self.is_off()).then(|| if self.needs_step(now) { RETRY_INTERVAL } else { CLOCK_CHECK_INTERVAL })
+        (!self.is_off()).then(|| {
+            if self.needs_step(now) { scale_problem_delay(RETRY_INTERVAL) } else { CLOCK_CHECK_INTERVAL }
+        })
     }
 
     /// Returns the last update if it has succeeded recently. A failure reaches the owner as a problem.

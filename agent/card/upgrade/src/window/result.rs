@@ -54,6 +54,7 @@ pub struct UpdateResult {
 impl UpdateResult {
     /// Returns the entry for the list of problems, or `None` after a success.
     pub fn to_fault(&self) -> Option<ObjectFault> {
+        let details = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND);
         let (kind, advice) = match self.outcome {
             UpdateOutcome::Installed => return None,
             UpdateOutcome::HeldBack => {
@@ -67,7 +68,9 @@ impl UpdateResult {
                 "`kube-config upgrade --status` on that node shows the reason. Wait for the next release.",
             ),
         };
-        let remedy = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND).advise(advice);
+        let remedy = details
+            .advise(advice)
+            .run("Or update now, which restarts the nodes", "kube-config upgrade --cluster");
         Some(new_fault(kind, &self.message, remedy).with_detail(&self.detail))
     }
 }

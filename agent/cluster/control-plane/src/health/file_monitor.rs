@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
 
 use crate::health::fault_registry::FaultRegistry;
 use crate::state::node_files::NodeFiles;
@@ -20,7 +20,7 @@ pub async fn keep_files_intact(files: NodeFiles, faults: FaultRegistry) {
                 ProblemKind::NodeFilesDamaged,
                 FaultImpact::Warning,
                 format!("{:#}", error.cause),
-                Remedy::new().advise(error.remedy),
+                error.remedy,
             )
         });
         faults.set(ProblemKind::NodeFilesDamaged, fault);

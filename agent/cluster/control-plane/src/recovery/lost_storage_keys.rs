@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cluster::storage_keys::{StorageKeyError, StorageKeys};
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use machine_monitor::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 use store::Store;
 use sys::Backoff;
 use tokio::time::{Instant, sleep, timeout};
@@ -95,16 +95,19 @@ impl StorageKeyRecovery {
 
     fn describe_fault(&self, error: &StorageKeyError) -> NodeFault {
         let path = self.files.storage_keys_path().display();
-        let copy_advice = format!(
-            "Without them, copy this file from another node, or from a backup on your computer: `tar -xzOf BACKUP files/{STORAGE_KEYS_FILE} | ssh root@NODE 'cat > {path}'`"
-        );
+        let extract = RemedyCommand::new("tar -xzf")
+            .input(OwnerInput::BackupFile)
+            .words("--strip-components=1 -C")
+            .arg(self.files.data_directory().display())
+            .arg(format!("files/{STORAGE_KEYS_FILE}"));
         NodeFault::new(
             ProblemKind::StorageKeysLost,
             FaultImpact::Api,
             format!("this node cannot serve the API, because {path} is damaged or incomplete ({error})"),
             Remedy::new()
                 .advise("Start the other voters, which send the keys.")
-                .correct_file(copy_advice, path),
+                .correct_file("Without them, copy this file from another node", path)
+                .run("Or copy a backup file to this node, and take the keys from it", extract),
         )
     }
 }

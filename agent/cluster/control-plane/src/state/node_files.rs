@@ -13,6 +13,7 @@ use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CertificateAndKey};
 use cluster::storage_keys::StorageKeys;
+use machine_monitor::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use state_file::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
@@ -23,11 +24,6 @@ pub const STORAGE_KEYS_FILE: &str = "pki/storage-keys.json";
 const PENDING_RAFT_PREFIX: &str = "raft-new.";
 /// Contains the keys, and the second copies of all files. All versions delete it when the node leaves its cluster.
 const PKI_DIRECTORY: &str = "pki";
-/// What to do if `node.json`, the key or a certificate is lost.
-const LOST_IDENTITY_REMEDY: &str = "the cluster's state and the volumes are kept. If other nodes run the cluster, run `kube-config enable-worker ADDRESS` with the address of one, and a token if it needed one before. If this node was the only voter, run `kube-config enable-master --from-copy`, which continues with its replica";
-/// A standalone control plane has no other nodes, and `kube-config` cannot reach it.
-const STANDALONE_LOST_IDENTITY_REMEDY: &str =
-    "the cluster's state is kept. Restore only the damaged file from a copy of the data directory";
 
 /// The files that are verified and repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,9 +70,9 @@ impl NodeFile {
 /// A file that cannot be read or repaired, and what the user can do. The text includes the cause, so that the remedy
 /// comes last.
 #[derive(Debug, thiserror::Error)]
-#[error("{cause:#}: {remedy}")]
+#[error("{cause:#}. {}", remedy.to_string().trim_end_matches('.'))]
 pub struct NodeFileError {
-    pub remedy: &'static str,
+    pub remedy: Remedy,
     pub cause: anyhow::Error,
 }
 
@@ -172,6 +168,10 @@ impl NodeFiles {
         Self { kubeconfig_copy: Some(Arc::new(Mutex::new(path.to_owned()))), ..self }
     }
 
+    pub fn data_directory(&self) -> &Path {
+        &self.data_dir
+    }
+
     /// The directory of the replicated store.
     pub fn raft_directory(&self) -> PathBuf {
         self.data_dir.join("raft")
@@ -232,25 +232,43 @@ impl NodeFiles {
     }
 
     fn add_remedy(&self, file: NodeFile, source: ProtectedFileError) -> NodeFileError {
+        let steps = Remedy::new();
         let remedy = match file {
-            _ if matches!(source, ProtectedFileError::RepairFailed(_)) => {
-                "free space on this disk, or replace it if it fails"
-            }
+            _ if matches!(source, ProtectedFileError::RepairFailed(_)) => steps
+                .physical("Free space on this disk, or replace it if it fails", PhysicalTask::FreeDiskSpace),
             NodeFile::State | NodeFile::Key | NodeFile::Cas | NodeFile::Certificate => {
                 self.lost_identity_remedy()
             }
             NodeFile::StorageKeys if self.is_standalone => {
-                "restore this file from a copy of the data directory"
+                steps.advise("Restore this file from a copy of the data directory")
             }
-            NodeFile::KubeletCertificate | NodeFile::StorageKeys => "wait until the leader has sent it again",
-            NodeFile::Kubeconfig if self.is_standalone => "restart the control plane, which writes a new one",
-            NodeFile::Kubeconfig => "write a new one with `kube-config kubeconfig`",
+            NodeFile::KubeletCertificate | NodeFile::StorageKeys => {
+                steps.advise("Wait until the leader has sent it again")
+            }
+            NodeFile::Kubeconfig if self.is_standalone => {
+                steps.advise("Restart the control plane, which writes a new one")
+            }
+            NodeFile::Kubeconfig => steps.run("Write a new kubeconfig", "kube-config kubeconfig"),
         };
         NodeFileError { remedy, cause: source.into() }
     }
 
-    fn lost_identity_remedy(&self) -> &'static str {
-        if self.is_standalone { STANDALONE_LOST_IDENTITY_REMEDY } else { LOST_IDENTITY_REMEDY }
+    /// What to do if `node.json`, the key or a certificate is lost.
+    fn lost_identity_remedy(&self) -> Remedy {
+        // A standalone control plane has no other nodes, and `kube-config` cannot reach it.
+        if self.is_standalone {
+            return Remedy::new().advise("The cluster's state is kept. Restore only the damaged file from a copy of the data directory");
+        }
+        Remedy::new()
+            .advise("The cluster's state and the volumes are kept")
+            .run(
+                "If other nodes run the cluster, join it again, with a token if it needed one before",
+                RemedyCommand::new("kube-config enable-worker").input(OwnerInput::NodeAddress),
+            )
+            .run(
+                "If this node was the only voter, continue with its replica",
+                "kube-config enable-master --from-copy",
+            )
     }
 
     /// Checks content that has no checksum.
@@ -333,10 +351,10 @@ impl NodeFiles {
         let Some(state) = self.load_state()? else { return Ok(()) };
         ensure!(
             pki::public_key_fingerprint(&self.load_pki()?.0.key)? == state.member.key,
-            "{} does not match {}: {}",
+            "{} does not match {}. {}",
             self.protected(NodeFile::State).path().display(),
             self.protected(NodeFile::Key).path().display(),
-            self.lost_identity_remedy()
+            self.lost_identity_remedy().to_string().trim_end_matches('.')
         );
         Ok(())
     }

@@ -118,9 +118,9 @@ problem_kinds! {
 
     // Backups
     BackupFailed = "BackupFailed", AtRisk, COMMAND;
-    BackupOverdue = "BackupOverdue", AtRisk, NO_COMMAND;
+    BackupOverdue = "BackupOverdue", AtRisk, COMMAND;
     BackupCheckFailed = "BackupCheckFailed", AtRisk, COMMAND;
-    BackupTargetShared = "BackupTargetShared", AtRisk, NO_COMMAND;
+    BackupTargetShared = "BackupTargetShared", AtRisk, COMMAND;
     BackupsRepaired = "BackupsRepaired", AtRisk, COMMAND;
     HostPathNotSaved = "HostPathNotSaved", AtRisk, COMMAND;
     ImagesNotSaved = "ImagesNotSaved", Advice, COMMAND;
@@ -132,7 +132,7 @@ problem_kinds! {
     SettingsDiffer = "SettingsDiffer", Advice, NO_COMMAND;
     SettingsNeedRestart = "SettingsNeedRestart", Advice, COMMAND;
     SettingsNotApplied = "SettingsNotApplied", AtRisk, NO_COMMAND;
-    StatusPageOpen = "StatusPageOpen", AtRisk, NO_COMMAND;
+    StatusPageOpen = "StatusPageOpen", AtRisk, COMMAND;
 
     // Notifications
     HeartbeatFailing = "HeartbeatFailing", AtRisk, COMMAND;
@@ -140,10 +140,10 @@ problem_kinds! {
     NotificationsFailing = "NotificationsFailing", AtRisk, COMMAND;
 
     // Updates
-    UpdateFailed = "UpdateFailed", AtRisk, NO_COMMAND;
-    UpdateHeldBack = "UpdateHeldBack", Advice, NO_COMMAND;
-    UpdateRolledBack = "UpdateRolledBack", Advice, NO_COMMAND;
-    UpdateWindowFailing = "UpdateWindowFailing", AtRisk, NO_COMMAND;
+    UpdateFailed = "UpdateFailed", AtRisk, COMMAND;
+    UpdateHeldBack = "UpdateHeldBack", Advice, COMMAND;
+    UpdateRolledBack = "UpdateRolledBack", Advice, COMMAND;
+    UpdateWindowFailing = "UpdateWindowFailing", AtRisk, COMMAND;
 
     // The hardware of a node
     TooHot = "temperature", AtRisk, NO_COMMAND;
@@ -160,8 +160,8 @@ problem_kinds! {
     CommitFailed = "commit", Down, NO_COMMAND;
     ReplicaHalted = "replica", Down, NO_COMMAND;
     StoreQuota = "store-quota", AtRisk, NO_COMMAND;
-    StorageKeysLost = "storage-keys", Down, NO_COMMAND;
-    NodeFilesDamaged = "node-files", AtRisk, NO_COMMAND;
+    StorageKeysLost = "storage-keys", Down, COMMAND;
+    NodeFilesDamaged = "node-files", AtRisk, COMMAND;
 
     // The agent of a node
     AgentFailed = "agent", Down, NO_COMMAND;
@@ -175,7 +175,7 @@ problem_kinds! {
     OwnNodePressure = "pressure", AtRisk, NO_COMMAND;
     PodStartFails = "pod-start", Down, COMMAND;
     ContainersUnsupported = "containers", Down, NO_COMMAND;
-    DataDirectory = "data-directory", AtRisk, NO_COMMAND;
+    DataDirectory = "data-directory", AtRisk, COMMAND;
     MembershipLost = "membership", Down, COMMAND;
     NodeDeleted = "node-deleted", Down, COMMAND;
 
@@ -187,7 +187,7 @@ problem_kinds! {
     RangeOverlap = "range-overlap", AtRisk, COMMAND;
     IngressRules = "ingress-rules", AtRisk, NO_COMMAND;
     NetworkPolicy = "network-policy", AtRisk, NO_COMMAND;
-    PodEncryption = "pod-encryption", AtRisk, NO_COMMAND;
+    PodEncryption = "pod-encryption", AtRisk, COMMAND;
     PodNetwork = "pod-network", Down, NO_COMMAND;
     ServicesBehind = "services", Down, NO_COMMAND;
 }

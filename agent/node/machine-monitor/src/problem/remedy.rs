@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::command::RemedyCommand;
+use super::kind::ProblemKind;
 
 /// The limits for a remedy that another node has sent.
 const MAX_STEPS: usize = 12;
@@ -192,6 +193,13 @@ impl Remedy {
 
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
+    }
+
+    /// False if a step repairs with a command, although the kind with this reason declares no command. No test would
+    /// demand a drill for that command.
+    pub fn is_declared_for(&self, reason: &str) -> bool {
+        ProblemKind::from_reason(reason).is_none_or(ProblemKind::has_command)
+            || !self.steps.iter().any(|step| matches!(step.action, Some(RemedyAction::Run(_))))
     }
 
     /// Limits a remedy with foreign text. An action that `sanitize` would change is removed, because a command with a

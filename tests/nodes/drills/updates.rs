@@ -1,0 +1,97 @@
+//! Drills for automatic updates. The nodes of the lab have no boot slots, so a drill stores the result of the window, and
+//! plays the boot loader. `tests/qemu/tests/upgrade.rs` has real installations and rollbacks.
+
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
+
+use super::harness::{DrillCluster, DrillRun, drills};
+
+const OLD_VERSION: &str = "0.0.9";
+/// The version of the bundle in the fixtures.
+const NEW_VERSION: &str = "0.1.0";
+
+drills! {
+    #[ignore = "slow: hack/test --full"]
+    fn failed_updates() {
+        DrillCluster::start_with_settings("drill-updates", "--nodes 1", "update_index = \"/root/index.json\"")
+    } run_in_turn {
+        held_back_update => [UpdateHeldBack],
+        failed_update => [UpdateFailed],
+        rolled_back_update => [UpdateRolledBack],
+        invalid_update_state => [UpdateWindowFailing],
+    }
+}
+
+fn boot_version(cluster: &DrillCluster, version: &str) {
+    let system = format!("Bramble {version} (rpi-3)");
+    cluster.run(1, &format!("rm /etc/os-release && echo 'PRETTY_NAME=\"{system}\"' >/etc/os-release"));
+    cluster.node_actions(1, "--restart-agent");
+    cluster.wait_for_stdout(1, "kubectl get node node1 -o jsonpath={.status.nodeInfo.osImage}", &system);
+    cluster.wait_for_healthy_agent(1);
+}
+
+fn publish_release(drill: &DrillRun<'_>) {
+    let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/compatibility/fixtures/update/format-1");
+    for name in ["bramble.update", "update-key.pub.pem"] {
+        std::fs::copy(format!("{fixtures}/{name}"), drill.cluster.working_dir_on_host(1).join(name))
+            .expect("a fixture");
+    }
+    let bundle = json!({"version": NEW_VERSION, "board": "rpi-3", "url": "bramble.update"});
+    let index = json!({"format": "bramble-update-index/1", "bundles": [bundle]});
+    drill
+        .run(&format!("echo '{index}' >index.json; install -Dt /etc/bramble/update-keys update-key.pub.pem"));
+}
+
+/// The window stays closed during the drill.
+fn store_state(drill: &DrillRun<'_>, state: &str) {
+    let settings =
+        json!({"window": drill.run("LC_ALL=C date -d +3days '+%A 03:00 UTC'").trim(), "index": null});
+    let data = json!({"settings.json": settings.to_string(), "state.json": state});
+    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bramble-update-window"}, "data": data});
+    drill.cluster.run(1, &format!("echo '{object}' | kubectl -n kube-system apply --validate=false -f -"));
+}
+
+fn list_upgrade_annotations(cluster: &DrillCluster) -> Vec<String> {
+    let annotations = cluster.api::<Node>().get("node1").metadata.annotations.unwrap_or_default();
+    annotations.into_keys().filter(|name| name.starts_with("bramble.io/upgrade")).collect()
+}
+
+fn repeat_update(drill: &mut DrillRun<'_>, outcome: &str) {
+    publish_release(drill);
+    // The command leaves out a node that has installed the same bundle in an earlier drill.
+    for name in list_upgrade_annotations(drill.cluster) {
+        drill.run(&format!("kubectl annotate node node1 {name}-"));
+    }
+    boot_version(drill.cluster, OLD_VERSION);
+    let result = json!({
+        "time": "2026-01-04T03:00:00Z", "outcome": outcome, "message": "The update has not reached node1.",
+        "detail": "", "oldVersions": {"node1": OLD_VERSION},
+    });
+    store_state(drill, &json!({"lastResult": result}).to_string());
+    drill.probe(|cluster| {
+        let is_updated = cluster.run(1, "cat /etc/os-release").contains(NEW_VERSION);
+        if !is_updated && !list_upgrade_annotations(cluster).is_empty() {
+            boot_version(cluster, NEW_VERSION);
+        }
+        is_updated
+    });
+    drill.repair_risk();
+}
+
+fn held_back_update(drill: &mut DrillRun<'_>) {
+    repeat_update(drill, "heldBack");
+}
+
+fn failed_update(drill: &mut DrillRun<'_>) {
+    repeat_update(drill, "failed");
+}
+
+fn rolled_back_update(drill: &mut DrillRun<'_>) {
+    repeat_update(drill, "rolledBack");
+}
+
+fn invalid_update_state(drill: &mut DrillRun<'_>) {
+    store_state(drill, "{");
+    drill.probe(|cluster| cluster.try_run(1, "kube-config upgrade --window").code == 0);
+    drill.repair();
+}
