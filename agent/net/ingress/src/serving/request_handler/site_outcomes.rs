@@ -240,6 +240,7 @@ fn describe_fault(route: &Route, history: &RequestHistory, services: &[Arc<Servi
             remedy = remedy
                 .inspect("See whether a NetworkPolicy keeps the ingress out", policies)
                 .advise("Check that the application listens on all addresses instead of 127.0.0.1")
+                .advise("`kube-config check` shows whether a firewall blocks the pods of a node")
                 .advise("If the application hangs, restart it");
         }
     } else {
