@@ -52,12 +52,14 @@ struct AnnouncedProblem {
     key: Option<ProblemKey>,
     text: ProblemText,
     reporting_nodes: Vec<String>,
+    /// The end of an expiring entry is not sent, because nothing was repaired.
+    is_expiring: bool,
 }
 
 impl NotificationRecord {
     /// Returns the problems whose end the owner expects to be told, for [`ProblemLedger::adopt`].
     pub fn into_announced_problems(self) -> impl Iterator<Item = ListedProblem> {
-        self.announced.into_iter().map(|(id, AnnouncedProblem { key, text, reporting_nodes })| {
+        self.announced.into_iter().map(|(id, AnnouncedProblem { key, text, reporting_nodes, .. })| {
             ListedProblem {
                 id,
                 key: key.unwrap_or_default(),
@@ -105,7 +107,8 @@ impl ProblemNotifier {
         let (open, closed) =
             std::mem::take(&mut self.record.announced).into_iter().partition(|(id, _)| ledger.is_open(id));
         self.record.announced = open;
-        for (id, announced) in closed {
+        self.has_unsaved_changes |= !closed.is_empty();
+        for (id, announced) in closed.into_iter().filter(|(_, announced)| !announced.is_expiring) {
             self.queue_change(&id, ProblemTransition::Ended, announced.text);
         }
         for problem in ledger.lasting_problems() {
@@ -185,7 +188,13 @@ impl ProblemNotifier {
             let text = ProblemText::from(problem);
             self.queue_change(&problem.id, ProblemTransition::Began, text.clone());
             let (key, reporting_nodes) = (Some(problem.key.clone()), problem.reporting_nodes.clone());
-            self.record.announced.insert(problem.id.clone(), AnnouncedProblem { key, text, reporting_nodes });
+            self.record.announced.insert(
+                problem.id.clone(),
+                AnnouncedProblem { key, text, reporting_nodes, is_expiring: problem.is_expiring },
+            );
+        } else if let Some(announced) = self.record.announced.get_mut(&problem.id) {
+            self.has_unsaved_changes |= announced.is_expiring != problem.is_expiring;
+            announced.is_expiring = problem.is_expiring;
         }
     }
 

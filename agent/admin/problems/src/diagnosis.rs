@@ -31,6 +31,9 @@ pub struct Diagnosis {
     /// Overrides the severity of the problem's kind.
     #[serde(skip)]
     pub(crate) severity: Option<ProblemSeverity>,
+    /// True if the failed object is gone, so that the entry expires without a repair.
+    #[serde(skip)]
+    pub is_expiring: bool,
 }
 
 impl Diagnosis {

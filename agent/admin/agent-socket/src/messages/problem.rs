@@ -49,6 +49,8 @@ pub struct ListedProblem {
     pub is_muted: bool,
     /// True if the problem is not observed now, but nothing shows yet that it has ended.
     pub is_unconfirmed: bool,
+    /// True if the failed object is gone, so that the entry expires without a repair.
+    pub is_expiring: bool,
     /// When the problem began, in seconds since 1970. It is known after the problem has lasted for two minutes.
     pub since: Option<i64>,
 }

@@ -74,6 +74,7 @@ fn to_listed_problem(problem: &ClusterProblem) -> ListedProblem {
         explanation: problem.diagnosis.explanation,
         next_step: problem.diagnosis.next_step,
         remedy: problem.diagnosis.remedy,
+        is_expiring: problem.diagnosis.is_expiring,
         reporting_nodes: problem.reporting_nodes.into_iter().collect(),
         ..ListedProblem::default()
     }

@@ -118,3 +118,14 @@ fn problem_that_an_agent_without_a_ledger_has_sent_is_not_sent_again() {
     cluster.set_problems([]);
     assert_eq!(cluster.run(3), ["Bramble: resolved: d/app1"]);
 }
+
+#[test]
+fn expiry_of_a_deleted_job_is_not_sent_as_a_repair() {
+    let id = "Job/d/import/PodsFail";
+    let mut cluster = cluster_after(id);
+    cluster.list.problems = vec![ListedProblem { is_expiring: true, ..listed_problem(id) }];
+    assert!(cluster.run(60).is_empty());
+    cluster.list.problems.clear();
+    cluster.elect(Some(1));
+    assert!(cluster.run(30).is_empty() && cluster.shown_list.problems.is_empty());
+}

@@ -35,15 +35,19 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
         add_failure(problems, job.key(), judge_single_job(job, sources), sources);
     }
     for event in cache.events.rows().filter(|event| event.reason == FAILED_JOB_EXPIRED_REASON) {
-        if cache.jobs.get(&event.namespace, event.object_name()).is_none() {
-            let key = ObjectKey::new("Job", &event.namespace, event.object_name());
+        let key = ObjectKey::new("Job", &event.namespace, event.object_name());
+        let has_succeeded_since = sources
+            .events
+            .of_object(&key)
+            .any(|later| later.reason == "Completed" && later.last_timestamp >= event.last_timestamp);
+        if cache.jobs.get(&key.namespace, &key.name).is_none() && !has_succeeded_since {
             let remedy =
                 key.correction_step("To keep the log of another run, raise `ttlSecondsAfterFinished`");
             let diagnosis =
                 Diagnosis::new("The Job has failed, and was deleted with its log after its TTL.", remedy)
                     .with_fact("This entry expires after an hour, also without a successful run.")
                     .with_headline(format!("The Job {key} has failed"));
-            add_failure(problems, key, Some(diagnosis), sources);
+            add_failure(problems, key, Some(Diagnosis { is_expiring: true, ..diagnosis }), sources);
         }
     }
     for cron_job in cache.cron_jobs.rows() {

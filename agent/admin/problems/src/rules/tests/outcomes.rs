@@ -212,6 +212,8 @@ fn failed_job_is_listed_also_after_its_ttl() {
     cluster.put_event("Job", "expired", resources::rules::FAILED_JOB_EXPIRED_REASON, "");
     cluster.put_event("Job", "deleted", "BackoffLimitExceeded", "");
     assert_eq!(cluster.ids(), ["Job/default/kept/PodsFail", "Job/default/expired/PodsFail"]);
+    cluster.put_event("Job", "expired", "Completed", "");
+    assert_eq!(cluster.ids(), ["Job/default/kept/PodsFail"]);
 }
 
 #[test]
