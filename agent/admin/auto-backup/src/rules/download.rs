@@ -125,6 +125,12 @@ mod tests {
     }
 
     #[test]
+    fn many_files_do_not_fit_into_little_memory() {
+        assert_eq!(describe_memory_shortage(50_000, 80 << 20), None);
+        assert!(describe_memory_shortage(200_000, 80 << 20).unwrap().starts_with("200000 files"));
+    }
+
+    #[test]
     fn erasure_is_offered_only_if_the_download_then_leaves_the_reserve_free() {
         let shortage = SpaceShortage { backup: 100, reusable: 40, changed: 60, free: 20, reserved: 20 };
         assert!(shortage.explain("a/b", "1").contains("`kube-config volume restore a/b --at 1 --overwrite`"));
