@@ -128,7 +128,10 @@ impl NotifierTask {
                     let lead = run_while_leading(self.store_status.clone(), || {
                         self.run_as_leader(settings.as_ref())
                     });
-                    tokio::join!(lead, self.report_outages(destination));
+                    tokio::select! {
+                        _ = async { tokio::join!(lead, self.report_outages(destination)) } => {}
+                        () = self.wait_for_decryption(&stored.value), if settings.is_none() => return,
+                    }
                 } else if self.kv.get(StoredNotificationRecord::STORE_KEY).is_some() {
                     // This succeeds only on the leader.
                     self.write_record(None).await;
@@ -140,6 +143,13 @@ impl NotifierTask {
                 () = run_with_settings => {}
             }
             *self.own_report.0.lock() = OutageReport::default();
+        }
+    }
+
+    /// The Secret becomes readable without a new revision when the node gets its lost storage keys back.
+    async fn wait_for_decryption(&self, unreadable: &[u8]) {
+        while self.kv.get(SETTINGS_STORE_KEY).is_some_and(|stored| stored.value[..] == *unreadable) {
+            sleep(scale_problem_delay(POLL_INTERVAL)).await;
         }
     }
 
