@@ -10,7 +10,7 @@ use clap::Command;
 const ALIASES: [(&str, &str); 3] = [("ls", "list"), ("disable", "off"), ("info", "status")];
 
 /// The commands that show a state if they get no argument, and have neither `ls` nor `--remove`.
-const OTHER_NOUNS: [&str; 4] = ["addons", "data-disk", "hardware", "services"];
+const OTHER_NOUNS: [&str; 5] = ["addons", "data-disk", "hardware", "mute", "services"];
 
 pub(super) fn add_aliases(parent: Command) -> Command {
     parent.mut_subcommands(|command| {
@@ -77,9 +77,9 @@ mod tests {
     use crate::command::tests::parse;
 
     /// The commands that act if they get no argument. No synonym may start them.
-    const VERBS: &str = "backup check complete completion disable-addon disable-node enable-addon enable-master \
-        enable-worker first-boot healthy info install kubeconfig load restore revoke-node rotate-ca rotate-keys \
-        support-bundle token uninstall upgrade";
+    const VERBS: &str = "backup change-ranges check complete completion disable-addon disable-node enable-addon \
+        enable-master enable-worker first-boot healthy info install kubeconfig load restore revoke-node rotate-ca \
+        rotate-keys support-bundle token uninstall unmute upgrade";
 
     fn meaning(words: &str) -> Option<String> {
         parse(&format!("kube-config {words}")).ok().map(|cli| format!("{cli:?}"))

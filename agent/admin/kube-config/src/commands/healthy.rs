@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(check_agent_info(&agent_info("worker", Some("a"), None), &[]), Ok(()));
         assert!(check_agent_info(&agent_info("worker", None, None), &[]).is_err());
         let error = check_agent_info(&agent_info("none", None, Some("no cgroup")), &[]).unwrap_err();
-        assert!(error.to_string().starts_with("no cgroup: "), "{error}");
+        assert!(error.to_string().starts_with("no cgroup. Read the agent's log"), "{error}");
     }
 
     #[test]
