@@ -28,4 +28,6 @@ pub use rules::recovery_key::{
     SSH_KEY_VARIABLE,
 };
 pub use rules::snapshots::format_local_time;
-pub use service::{BackupControlPlane, BackupService, SETTINGS_STORE_KEY, StoreLister, read_test_restore_time};
+pub use service::{
+    BackupControlPlane, BackupService, SETTINGS_STORE_KEY, StoreLister, read_test_restore_time,
+};

@@ -8,7 +8,7 @@ mod fake;
 
 use fake::{FakeApi, WATCH_COUNT, event_object, node_object, pod_object, test_config, test_raft_status};
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::ObjectFault;
+use machine_monitor::{ObjectFault, ProblemKind, Remedy};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -136,15 +136,11 @@ fn add_sample_objects(api: &FakeApi, is_broken: bool) {
     put_event("Warning", "Unhealthy", "Readiness probe failed: cannot connect to the database", 12);
     api.machines.send_modify(|state| {
         state.usage_reports.remove("pi-101");
-        state.object_faults.push(ObjectFault {
-            kind: "Ingress".into(),
-            namespace: "default".into(),
-            name: "blog".into(),
-            reason: "CertificateExpired".into(),
-            explanation: "The certificate of blog.example.org has expired.".into(),
-            next_step: "Renew the certificate in its Secret.".into(),
-            ..ObjectFault::default()
-        });
+        state.object_faults.push(
+            ObjectFault::new(ProblemKind::CertificateExpired, "Ingress", "default", "blog")
+                .with_explanation("The certificate of blog.example.org has expired.")
+                .with_remedy(Remedy::new().advise("Renew the certificate in its Secret")),
+        );
     });
 }
 
