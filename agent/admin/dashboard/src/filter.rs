@@ -20,6 +20,9 @@ pub(crate) struct RowFilter {
     pub(crate) node_name: Option<String>,
     #[serde(skip)]
     pub(crate) text_access: TextAccess,
+    /// The page gives a CronJob one row, whereas scripts find each of its Jobs in `/api/status`.
+    #[serde(skip)]
+    pub(crate) lists_each_job: bool,
 }
 
 impl RowFilter {

@@ -160,7 +160,8 @@ async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): User
 
 async fn get_status(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
     state.cluster_watcher.wait_for_slow_reports().await;
-    let status = state.status_for_user(RowFilter::default(), token.as_deref()).await;
+    let filter = RowFilter { lists_each_job: true, ..RowFilter::default() };
+    let status = state.status_for_user(filter, token.as_deref()).await;
     match status_json::to_reviewed_json(&status) {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(error) => {

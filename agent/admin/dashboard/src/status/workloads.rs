@@ -155,20 +155,20 @@ pub(super) fn collect_workloads<'a>(
         workload.desired_replicas = Some(row.desired_replicas);
         workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
-    for row in cache.cron_jobs.rows() {
+    for row in cache.cron_jobs.rows().filter(|_| !filter.lists_each_job) {
         let workload = workloads.entry((&row.namespace, &row.name, CRON_JOB_KIND)).or_default();
         workload.is_suspended = row.is_suspended;
         workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
     for row in cache.jobs.rows() {
-        let workload = workloads.entry(job_key(row)).or_default();
+        let workload = workloads.entry(job_key(row, filter)).or_default();
         if workload.newest_job <= Some(row.creation_timestamp) {
             (workload.job, workload.newest_job) = (Some(row.progress), Some(row.creation_timestamp));
         }
         workload.is_selected |= filter.matches(&row.namespace, [&row.name]);
     }
     for pod in all_pods {
-        let workload = workloads.entry(workload_key(pod, cache)).or_default();
+        let workload = workloads.entry(workload_key(pod, cache, filter)).or_default();
         workload.is_selected |= filter.matches_pod(pod);
         workload.all_pods += 1;
         if let Some(usage) = machines.pod_usage(pod) {
@@ -191,7 +191,7 @@ pub(super) fn collect_workloads<'a>(
         }
     }
     for (index, pod) in shown_pods.iter().enumerate() {
-        workloads.entry(workload_key(pod, cache)).or_default().pod_indexes.push(index);
+        workloads.entry(workload_key(pod, cache, filter)).or_default().pod_indexes.push(index);
     }
     let selected = workloads.into_iter().filter(|(_, workload)| workload.is_selected);
     let summaries = selected.map(|((namespace, name, kind), workload)| WorkloadSummary {
@@ -240,18 +240,17 @@ fn limit_inline_pods(workloads: &mut [WorkloadSummary]) {
     }
 }
 
-/// All Jobs of a CronJob share one row.
-fn job_key(job: &JobRow) -> WorkloadKey<'_> {
-    match &job.cron_job_name {
+fn job_key<'a>(job: &'a JobRow, filter: &RowFilter) -> WorkloadKey<'a> {
+    match job.cron_job_name.as_ref().filter(|_| !filter.lists_each_job) {
         Some(name) => (&job.namespace, name, CRON_JOB_KIND),
         None => (&job.namespace, &job.name, "Job"),
     }
 }
 
-fn workload_key<'a>(pod: &'a PodRow, cache: &'a ClusterCache) -> WorkloadKey<'a> {
+fn workload_key<'a>(pod: &'a PodRow, cache: &'a ClusterCache, filter: &RowFilter) -> WorkloadKey<'a> {
     let Some(owner) = &pod.owner else { return (&pod.namespace, "", "") };
     if let Some(job) = cache.jobs.get(&pod.namespace, &owner.name).filter(|_| owner.kind == "Job") {
-        return job_key(job);
+        return job_key(job, filter);
     }
     match &owner.deployment_name {
         Some(name) if cache.deployments.get(&pod.namespace, name).is_some() => {

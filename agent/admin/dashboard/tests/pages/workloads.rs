@@ -83,8 +83,10 @@ async fn cron_job_takes_one_row_with_the_result_of_its_newest_job() {
         let status = json!({"conditions": [{"type": result, "status": "True"}]});
         dashboard.put("jobs", name, json!({"metadata": metadata, "status": status}));
         dashboard.put_owned_pod(&format!("{name}-1"), phase, "Job", name);
-        assert_eq!(dashboard.status_items("workloads").await.len(), 2);
+        let items = dashboard.status_items("workloads").await;
+        assert!(items.iter().any(|item| item["kind"] == "Job" && item["name"] == name), "{items:?}");
         let page = dashboard.get_text("/").await;
+        assert!(workload_html(&page, &format!("default/Job/{name}")).is_none());
         assert_contains(workload_html(&page, "default/CronJob/dump").unwrap(), &[state, "dump-b-1"]);
     }
 }
