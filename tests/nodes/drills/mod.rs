@@ -1,6 +1,7 @@
 //! A drill causes a fault, and lets an owner repair it who reads only the list of problems. See CONTRIBUTING.md.
 
 mod backups;
+mod connections;
 mod harness;
 mod node_files;
 mod nodes;
@@ -22,6 +23,7 @@ const ALL_DRILLS: &[&[harness::Drill]] = &[
     outcomes::DRILLS,
     notifications::DRILLS,
     backups::DRILLS,
+    connections::DRILLS,
     router::DRILLS,
     slips::DRILLS,
     storage::DRILLS,

@@ -2,5 +2,8 @@
 
 pub(crate) mod free_space;
 pub(crate) mod outside_names;
+pub(crate) mod packet_loss;
+pub(crate) mod pod_connections;
 pub(crate) mod pod_reachability;
 pub(crate) mod restarts;
+mod tcp_activity;

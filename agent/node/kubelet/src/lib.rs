@@ -334,6 +334,12 @@ impl Kubelet {
         links
     }
 
+    /// Returns the active pods that have their own network namespace, each with the path of that namespace.
+    pub fn list_network_namespaces(&self) -> Vec<(Arc<Pod>, PathBuf)> {
+        let path_of = |pod: &Pod| self.node.pod_netns(pod.metadata.uid.as_deref()?);
+        self.active_pods().into_iter().filter_map(|pod| path_of(&pod).map(|path| (pod, path))).collect()
+    }
+
     /// The cgroups that contain those of pods.
     pub fn pod_cgroup_parents(&self) -> Vec<String> {
         use container::resource_limits::{BEST_EFFORT_CGROUP, BURSTABLE_CGROUP};

@@ -29,6 +29,10 @@ pub(super) fn add_reported_problems(
             continue;
         }
         let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
+        // Another problem of the workload says more than its failed connections.
+        if fault.is(ProblemKind::ConnectionsFail) && problems.cause_of(&key).is_some() {
+            continue;
+        }
         // The failed requests of a site are a symptom if the site already belongs to the problem of its backend.
         let backend_cause = problems.cause_of(&key).filter(|cause| {
             fault.is(ProblemKind::RequestsFail) && problems.is_problem_of_kind(*cause, "Service")

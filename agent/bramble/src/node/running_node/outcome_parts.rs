@@ -13,6 +13,8 @@ use crate::networking::pod_paths::PodPathProber;
 use crate::networking::unreachable_nodes::MonitoredNode;
 use crate::outcomes::free_space::{report_disk_space, report_volume_space};
 use crate::outcomes::outside_names::report_outside_names;
+use crate::outcomes::packet_loss::report_packet_loss;
+use crate::outcomes::pod_connections::report_pod_connections;
 use crate::outcomes::pod_reachability::PodReachability;
 use crate::outcomes::restarts::{report_agent_restarts, report_process_restarts};
 use crate::ports::status_pages::NodeMetrics;
@@ -23,6 +25,7 @@ impl NodeStarter<'_> {
         let (node, faults) = (|| self.state.member.name.clone(), || spawner.faults.objects.clone());
         spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
         spawner.spawn_until_shutdown(report_volume_space(kubelet.clone(), config.data_dir.clone(), faults()));
+        spawner.spawn_until_shutdown(report_pod_connections(kubelet.clone(), faults()));
         let dns_address = SocketAddr::new(self.state.settings.dns_service_ip().into(), 53);
         let names = report_outside_names(node(), config.clone(), dns_address, metrics.dns.clone(), faults());
         spawner.spawn_until_shutdown(names);
@@ -41,6 +44,9 @@ impl NodeStarter<'_> {
         other_nodes: watch::Receiver<Vec<MonitoredNode>>,
         raft_status: &watch::Receiver<RaftStatus>,
     ) -> Arc<PodPathProber> {
+        let (node, faults) = (self.state.member.name.clone(), self.spawner.faults.objects.clone());
+        let packet_loss = report_packet_loss(node, other_nodes.clone(), self.config.kubelet_port, faults);
+        self.spawner.spawn_until_shutdown(packet_loss);
         let prober = PodPathProber::new(network.clone(), self.plane.members.clone());
         let reachability = PodReachability {
             node_name: self.state.member.name.clone(),

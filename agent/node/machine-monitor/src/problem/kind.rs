@@ -77,6 +77,7 @@ problem_kinds! {
     ProcessRestarts = "ProcessRestarts", AtRisk, NO_COMMAND;
     OutsideNamesFail = "OutsideNamesFail", AtRisk, NO_COMMAND;
     PodsUnreachable = "PodsUnreachable", Down, NO_COMMAND;
+    PacketLoss = "PacketLoss", AtRisk, NO_COMMAND;
     CertificateNotRenewed = "CertificateNotRenewed", AtRisk, NO_COMMAND;
 
     // Workloads and other objects
@@ -86,6 +87,9 @@ problem_kinds! {
     FailedCreate = "FailedCreate", Down, NO_COMMAND;
     StaysTerminating = "StaysTerminating", AtRisk, NO_COMMAND;
     WebhookFails = "WebhookFails", Down, NO_COMMAND;
+    ConnectionsFail = "ConnectionsFail", AtRisk, NO_COMMAND;
+    MountFails = "MountFails", Down, NO_COMMAND;
+    KeepsWarning = "KeepsWarning", AtRisk, NO_COMMAND;
     InvalidManifest = "InvalidManifest", AtRisk, NO_COMMAND;
     ResourceNotReady = "NotReady", AtRisk, NO_COMMAND;
 
