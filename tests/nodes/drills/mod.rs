@@ -25,6 +25,7 @@ const ALL_DRILLS: &[&[harness::Drill]] = &[
     backups::DRILLS,
     connections::DRILLS,
     router::DRILLS,
+    outcomes::silent_faults::DRILLS,
     slips::DRILLS,
     storage::DRILLS,
     node_files::DRILLS,

@@ -1,6 +1,7 @@
 //! Finds what does not work on this node although no part has failed, and reports it for the list of problems.
 
 pub(crate) mod free_space;
+pub(crate) mod mounts;
 pub(crate) mod outside_names;
 pub(crate) mod packet_loss;
 pub(crate) mod pod_connections;

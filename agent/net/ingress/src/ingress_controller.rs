@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::site_faults::{SiteFaults, fault_of_problem, find_gateway_faults};
+use self::site_faults::{SiteFaults, fault_of_problem, find_gateway_faults, find_wrong_certificate};
 use self::traefik_handover::{TraefikHandover, check_ports_of_traefik};
 use crate::default_classes::{create_gateway_class, create_ingress_class};
 use crate::ingress_service::IngressServiceWriter;
@@ -183,9 +183,15 @@ impl StatusWriter {
             self.adopted_statuses.report_conflicts(&mut builder, &routes.ingresses);
             let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
             let certificates = std::mem::take(&mut builder.served_certificates);
-            let (_, wanted_secrets, problems) = builder.finish();
+            let (tls_hosts, https_port) = (std::mem::take(&mut builder.tls_hosts), builder.ports.https);
+            let (table, wanted_secrets, problems) = builder.finish();
             let mut faults = find_gateway_faults(&routes.gateways, &gateways, &gateway_routes);
             faults.extend(problems.iter().filter_map(fault_of_problem));
+            if let Some(port) = table.ports.get(&https_port) {
+                faults.extend(
+                    tls_hosts.iter().filter_map(|(host, owner)| find_wrong_certificate(port, host, owner)),
+                );
+            }
             self.faults.set(faults, certificates);
             (gateways, gateway_routes, wanted_secrets, problems)
         };

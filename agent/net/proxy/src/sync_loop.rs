@@ -84,6 +84,7 @@ pub(crate) async fn run_sync_loop(
         for (owner, warning) in sync.table.take_new_warnings() {
             reporter.report_warning(&owner, warning);
         }
+        reporter.set_warnings(sync.table.warnings());
         let result = sync.update_forwarder().await;
         let targets = sync.table.local_targets();
         if *local_targets.borrow() != targets {

@@ -56,6 +56,7 @@ pub use server::ClientUser;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 pub use volumes::exposed_mounts::remove_exposed_mounts;
+pub use volumes::running_mounts::RunningMount;
 
 pub const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 /// Upstream's default.
@@ -338,6 +339,10 @@ impl Kubelet {
     pub fn list_network_namespaces(&self) -> Vec<(Arc<Pod>, PathBuf)> {
         let path_of = |pod: &Pod| self.node.pod_netns(pod.metadata.uid.as_deref()?);
         self.active_pods().into_iter().filter_map(|pod| path_of(&pod).map(|path| (pod, path))).collect()
+    }
+
+    pub async fn list_running_mounts(&self) -> Vec<RunningMount> {
+        volumes::running_mounts::list_running_mounts(&self.node).await
     }
 
     /// The cgroups that contain those of pods.

@@ -12,6 +12,7 @@ mod mount_options;
 mod nfs;
 pub(crate) mod object_sources;
 pub(crate) mod ownership;
+pub(crate) mod running_mounts;
 pub(crate) mod subpath;
 pub(crate) mod sync;
 pub mod usage;

@@ -214,6 +214,7 @@ pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStat
         .with_correction("Let the program use less memory, or raise `resources.limits.memory`"),
         ("OOMKilled", None) => PodFailure::new(format!("The container {name} ran out of memory."))
             .with_correction("Let the program use less memory, or set `resources` to what the program needs"),
+_ if end.exit_code == 0 && has_ended_at_once(end) => PodFailure::new("The program ended with exit code 0.").with_correction("If the program is a server that moves to the background, keep it in the foreground with `command` or `args`"),
         _ => PodFailure::new(format!("The program ended with exit code {}.", end.exit_code))
             .with_correction(GENERAL_CORRECTION),
     };
@@ -222,6 +223,11 @@ pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStat
         has_restarted: container.state.as_ref().is_some_and(|state| state.running.is_some()),
         may_be_stopped_by_probe: reason != "OOMKilled",
     })
+}
+
+fn has_ended_at_once(end: &ContainerStateTerminated) -> bool {
+    let times = end.started_at.as_ref().zip(end.finished_at.as_ref());
+    times.is_some_and(|(start, finish)| finish.0.duration_since(start.0).as_secs() <= 3)
 }
 
 fn memory_limit<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {

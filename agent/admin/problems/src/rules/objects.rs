@@ -91,17 +91,36 @@ pub(super) fn add_service_problems(problems: &mut ProblemCollector, sources: &Pr
 
 /// Charts and operators create internal Services that select no pod by design, most of them headless.
 fn severity_without_endpoints(service: &ServiceRow, cache: &ClusterCache) -> ProblemSeverity {
-    let ingresses = cache.ingresses.rows().filter(|ingress| ingress.namespace == service.namespace);
-    let mut route_backends = cache.http_routes.rows().flat_map(|route| &route.backend_services);
-    let is_published = service.type_ != "ClusterIP"
-        || ingresses
-            .flat_map(|ingress| &ingress.backends)
-            .any(|backend| backend.service_name == service.name)
-        || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name);
     match service.cluster_ip.as_str() {
-        _ if is_published => ProblemSeverity::Down,
+        _ if service.type_ != "ClusterIP" || has_site(service, cache) => ProblemSeverity::Down,
         "None" => ProblemSeverity::Advice,
         _ => ProblemSeverity::AtRisk,
+    }
+}
+
+fn has_site(service: &ServiceRow, cache: &ClusterCache) -> bool {
+    let ingresses = cache.ingresses.rows().filter(|ingress| ingress.namespace == service.namespace);
+    let mut route_backends = cache.http_routes.rows().flat_map(|route| &route.backend_services);
+    ingresses.flat_map(|ingress| &ingress.backends).any(|backend| backend.service_name == service.name)
+        || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name)
+}
+
+pub(super) fn add_stopped_sites(problems: &mut ProblemCollector, cache: &ClusterCache) {
+    for service in cache.services.rows().filter(|service| service.selector.is_some()) {
+        let workloads = || cache.workloads_of_service(service);
+        if let Some(row) = workloads().find(|row| row.kind != "DaemonSet")
+            && workloads().all(|row| row.desired_replicas == 0)
+            && !cache.has_ready_endpoints(service)
+            && has_site(service, cache)
+        {
+            let remedy = row.key().correction_step("If the site should work, raise `replicas`");
+            let explanation = format!("The {} is scaled to zero, so its site is stopped.", row.kind);
+            problems.add_harmless_problem(
+                ProblemKind::Suspended,
+                row.key(),
+                Diagnosis::new(explanation, remedy),
+            );
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::object_key::ObjectKey;
 
 /// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
 pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
-    fault.kind == "Service" && !fault.is(ProblemKind::NoAddress)
+    fault.kind == "Service" && !fault.is(ProblemKind::NoAddress) && !fault.is(ProblemKind::KeepsWarning)
 }
 
 /// A fault that several nodes report is listed once.
@@ -33,6 +33,10 @@ pub(super) fn add_reported_problems(
         if fault.is(ProblemKind::ConnectionsFail) && problems.cause_of(&key).is_some() {
             continue;
         }
+        if fault.kind == "Pod" && (fault.is(ProblemKind::MountFails) || fault.is(ProblemKind::KeepsWarning)) {
+            add_volume_problem(problems, sources.cache, node_name, fault);
+            continue;
+        }
         // The failed requests of a site are a symptom if the site already belongs to the problem of its backend.
         let backend_cause = problems.cause_of(&key).filter(|cause| {
             fault.is(ProblemKind::RequestsFail) && problems.is_problem_of_kind(*cause, "Service")
@@ -42,6 +46,26 @@ pub(super) fn add_reported_problems(
             continue;
         }
         add_reported_problem(problems, node_name, fault);
+    }
+}
+
+/// The problem belongs to the pod's workload, so that its replicas share one entry.
+fn add_volume_problem(
+    problems: &mut ProblemCollector,
+    cache: &ClusterCache,
+    node_name: &str,
+    fault: &ObjectFault,
+) {
+    let pod = cache.pods.get(&fault.namespace, &fault.name);
+    let Some(pod) = pod.filter(|pod| pod.phase == "Running" && !pod.is_terminating()) else { return };
+    let workload = cache.workload_of(pod);
+    match problems.find_problem(ProblemKind::ReadOnlyDisk, &ObjectKey::node(node_name)) {
+        Some(cause) if fault.is(ProblemKind::MountFails) => problems.add_named_object(cause, workload),
+        _ => {
+            let mut fault = fault.clone();
+            (fault.kind, fault.name) = (workload.kind, workload.name);
+            add_reported_problem(problems, node_name, &fault);
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::unreachable_nodes::MonitoredNode;
 use crate::outcomes::free_space::{report_disk_space, report_volume_space};
+use crate::outcomes::mounts::report_mounts;
 use crate::outcomes::outside_names::report_outside_names;
 use crate::outcomes::packet_loss::report_packet_loss;
 use crate::outcomes::pod_connections::report_pod_connections;
@@ -26,6 +27,12 @@ impl NodeStarter<'_> {
         spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
         spawner.spawn_until_shutdown(report_volume_space(kubelet.clone(), config.data_dir.clone(), faults()));
         spawner.spawn_until_shutdown(report_pod_connections(kubelet.clone(), faults()));
+        spawner.spawn_until_shutdown(report_mounts(
+            node(),
+            kubelet.clone(),
+            config.data_dir.clone(),
+            faults(),
+        ));
         let dns_address = SocketAddr::new(self.state.settings.dns_service_ip().into(), 53);
         let names = report_outside_names(node(), config.clone(), dns_address, metrics.dns.clone(), faults());
         spawner.spawn_until_shutdown(names);

@@ -29,13 +29,30 @@ pub fn report_denied_access(
         let policies: Vec<Value> =
             records.iter().filter_map(|record| serde_json::from_slice(&record.value).ok()).collect();
         let policy_faults = policies.iter().filter_map(|policy| find_missing_dns(policy, &policies));
-        let faults = accounts.iter().map(describe_account).chain(policy_faults);
+        let faults =
+            accounts.iter().map(describe_account).chain(policy_faults).chain(find_ignored_dns_lines(&store));
         faults
             .map(|fault| {
                 fault.with_severity(ProblemSeverity::AtRisk).with_update_impact(UpdateImpact::Harmless)
             })
             .collect()
     })
+}
+
+fn find_ignored_dns_lines(store: &Store) -> Option<ObjectFault> {
+    let (namespace, name) = ("kube-system", "coredns-custom");
+    let record = store.get(&format!("/registry/core/configmaps/{namespace}/{name}"))?;
+    let problems = dns::find_corefile_problems(&serde_json::from_slice(&record.value).ok()?);
+    let fault = ObjectFault::new(ProblemKind::KeepsWarning, "ConfigMap", namespace, name)
+        .with_detail(problems.first()?.to_string());
+    let remedy = Remedy::new()
+        .inspect("See the lines", fault.kubectl_command("describe", "configmap"))
+        .correct_object("Correct or remove those lines", "ConfigMap", namespace, name);
+    Some(
+        fault
+            .with_explanation(format!("Cluster DNS ignores lines of the ConfigMap {name}."))
+            .with_remedy(remedy),
+    )
 }
 
 fn describe_account(DeniedAccount { namespace, name, last_message, .. }: &DeniedAccount) -> ObjectFault {

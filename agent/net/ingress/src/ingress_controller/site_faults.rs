@@ -9,16 +9,18 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use machine_monitor::{
     ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter, OwnerInput, ProblemKind,
-    Remedy, RemedyCommand, scale_problem_delay,
+    ProblemSeverity, Remedy, RemedyCommand, scale_problem_delay,
 };
 use parking_lot::Mutex;
 use resources::rules::ingress_classes::ingress_class_name;
 use x509_parser::parse_x509_certificate;
 
 use crate::route_findings::{RouteFindingKind, add_gateway_findings, add_route_findings};
+use crate::routing::table::{PortRoutes, has_host_name};
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState};
 use crate::translate::gateway::types::{ParentRef, gateway_reference};
+use crate::translate::ingress_routes::ADOPTED_CLASS_REASON;
 use crate::translate::routing_builder::{RoutingProblem, ServedCertificate};
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 
@@ -29,6 +31,9 @@ const FAULT_DELAY: Duration = Duration::from_secs(30);
 const EXPIRY_LIFETIME_DIVISOR: i64 = 10;
 /// A certificate that is valid for years gets its warning at most this long before it expires.
 const MAX_EXPIRY_WARNING_SECONDS: i64 = 21 * 24 * 3600;
+/// With these reasons of events, a site works as its owner expects. Charts bring many settings that tune other controllers.
+const HARMLESS_REASONS: [&str; 4] =
+    [ADOPTED_CLASS_REASON, "NoCertificate", "UnsupportedAnnotation", "UnsupportedParameters"];
 
 /// The faults are withdrawn when this is dropped.
 pub(crate) struct SiteFaults {
@@ -49,6 +54,7 @@ impl SiteFaults {
             configuration: registry.add_reporter(FAULT_DELAY).judging(&[
                 ProblemKind::InvalidSecret,
                 ProblemKind::InvalidBackend,
+                ProblemKind::KeepsWarning,
                 ProblemKind::InvalidRule,
                 ProblemKind::SiteRefused,
                 ProblemKind::CertificateExpired,
@@ -71,10 +77,20 @@ pub(crate) fn new_fault(object: &ObjectReference, reason: ProblemKind) -> Object
     ObjectFault::new(reason, kind, namespace, name)
 }
 
-/// Returns `None` for a warning about a setting without effect.
+/// Returns `None` only for a harmless warning.
 pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> {
     let (reason, effect, remedy) = match problem.reason {
-        _ if !problem.is_failure() => return None,
+        "DuplicatePath" => (
+            ProblemKind::InvalidRule,
+            "has the same host and path as another Ingress, so only one of them gets the requests",
+            "Change the host or path of one of the two Ingresses, or delete the one that you no longer need.",
+        ),
+        reason if !problem.is_failure() && HARMLESS_REASONS.contains(&reason) => return None,
+        _ if !problem.is_failure() => (
+            ProblemKind::KeepsWarning,
+            "has a setting that does not work as it is written",
+            "Correct or remove that setting.",
+        ),
         "InvalidSecret" => (
             ProblemKind::InvalidSecret,
             "needs a Secret that is missing or not usable, so visitors get an error or a wrong certificate",
@@ -92,7 +108,29 @@ pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> 
         ),
         _ => (ProblemKind::InvalidRule, "has a rule that is not served", "Correct or remove that rule."),
     };
-    Some(describe_fault(&problem.object, reason, effect, remedy, &problem.message))
+    let fault = describe_fault(&problem.object, reason, effect, remedy, &problem.message);
+    let is_advice = !problem.is_failure() && problem.reason.starts_with("Unsupported");
+    Some(if is_advice { fault.with_severity(ProblemSeverity::Advice) } else { fault })
+}
+
+/// Checks the certificate that visitors of the host get. A proxy in front of the cluster may accept a wrong name.
+pub(crate) fn find_wrong_certificate(
+    port: &PortRoutes,
+    host: &str,
+    owner: &ObjectReference,
+) -> Option<ObjectFault> {
+    if host.is_empty() || host.contains('*') || has_host_name(port.find_certificate(host)?, host) {
+        return None;
+    }
+    let fault = new_fault(owner, ProblemKind::InvalidSecret).with_severity(ProblemSeverity::AtRisk);
+    let ObjectFault { kind, namespace, name, .. } = &fault;
+    let text = format!(
+        "Get a certificate with this host among its alternative names, or correct `secretName` in the {kind} {name}"
+    );
+    let remedy = Remedy::new().correct_object(text, kind, namespace, name);
+    let explanation =
+        format!("The certificate of the {kind} {name} is not valid for {host}, so browsers refuse the site.");
+    Some(fault.with_explanation(explanation).with_remedy(remedy))
 }
 
 /// Leaves out the Gateways of other controllers, and their routes.

@@ -289,7 +289,7 @@ impl PortRoutes {
     }
 }
 
-fn has_host_name(certificate: &CertifiedKey, host: &str) -> bool {
+pub(crate) fn has_host_name(certificate: &CertifiedKey, host: &str) -> bool {
     let (Some(leaf), Ok(name)) = (certificate.cert.first(), ServerName::try_from(host)) else { return false };
     ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &name).is_ok())
 }

@@ -119,6 +119,7 @@ impl IngressTranslation<'_, '_> {
                     continue;
                 }
             };
+            self.builder.tls_hosts.extend(hosts.iter().map(|host| (host.clone(), self.object.clone())));
             let https_port = self.builder.ports.https;
             if let Some(port) = self.builder.port(https_port, true) {
                 hosts.iter().for_each(|host| port.add_certificate(host, &certificate));

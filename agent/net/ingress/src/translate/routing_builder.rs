@@ -93,6 +93,8 @@ pub(crate) struct RoutingBuilder<'a> {
     /// Whether a route needs a Secret that was not read yet.
     pub has_unread_objects: bool,
     pub problems: Vec<RoutingProblem>,
+    /// The hosts for which an object names a certificate.
+    pub tls_hosts: Vec<(String, ObjectReference)>,
     pub served_certificates: Vec<ServedCertificate>,
 }
 
@@ -116,6 +118,7 @@ impl<'a> RoutingBuilder<'a> {
             wanted_secrets: BTreeSet::new(),
             has_unread_objects: false,
             problems: Vec::new(),
+            tls_hosts: Vec::new(),
             served_certificates: Vec::new(),
         }
     }

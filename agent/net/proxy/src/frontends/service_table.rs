@@ -430,6 +430,12 @@ impl ServiceTable {
         self.conflicts.values().flatten()
     }
 
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = (&FrontendOwner, &ServiceWarning)> {
+        self.services
+            .values()
+            .flat_map(|service| service.warnings.iter().map(|warning| (&*service.owner, warning)))
+    }
+
     pub(crate) fn take_new_warnings(&mut self) -> Vec<(Arc<FrontendOwner>, ServiceWarning)> {
         std::mem::take(&mut self.new_warnings)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ObjectFaultReporter, ProblemKind};
+use machine_monitor::{ObjectFault, ObjectFaultRegistry, ObjectFaultReporter, ProblemKind, Remedy};
 use sys::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -30,6 +30,7 @@ const COMPONENT_NAME: &str = "bramble-proxy";
 
 pub(crate) struct BindFailureReporter {
     events: EventRecorder,
+    warnings: ObjectFaultReporter,
     faults: ObjectFaultReporter,
     node_name: String,
     /// The frontends that failed in the last report, with the objects they belong to.
@@ -43,6 +44,7 @@ impl BindFailureReporter {
     pub(crate) fn new(events: EventRecorder, node: &str, faults: &ObjectFaultRegistry) -> Self {
         Self {
             events,
+            warnings: faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::KeepsWarning]),
             faults: faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::PortUnavailable]),
             node_name: node.to_owned(),
             reported_failures: BTreeSet::new(),
@@ -119,6 +121,21 @@ impl BindFailureReporter {
             }
         }
         self.record_events(ports);
+    }
+
+    pub(crate) fn set_warnings<'a>(
+        &self,
+        warnings: impl Iterator<Item = (&'a FrontendOwner, &'a ServiceWarning)>,
+    ) {
+        self.warnings.set(warnings.map(|(FrontendOwner { kind, namespace, name, .. }, warning)| {
+            let fault = ObjectFault::new(ProblemKind::KeepsWarning, kind, namespace, name);
+            let remedy = Remedy::new()
+                .inspect("See the cause", fault.kubectl_command("describe", "service"))
+                .correct_object("Correct that port or source range", kind, namespace, name);
+            let explanation =
+                format!("A port or source range of the Service {name} is not served ({}).", warning.reason);
+            fault.with_explanation(explanation).with_remedy(remedy).with_detail(&warning.message)
+        }));
     }
 
     pub(crate) fn report_warning(&self, owner: &FrontendOwner, warning: ServiceWarning) {

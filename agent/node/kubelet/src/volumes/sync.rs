@@ -9,6 +9,7 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube_core::ResourceExt;
+use machine_monitor::{ObjectFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 
 use crate::error_message::ErrorMessage;
@@ -16,8 +17,8 @@ use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::KubernetesEvent;
-use crate::volumes::object_sources::ObjectSources;
-use crate::volumes::{self, VolumeMounter};
+use crate::volumes::object_sources::{ObjectReadError, ObjectSources};
+use crate::volumes::{self, VolumeError, VolumeMounter};
 
 /// How often tokens are checked for renewal, and failed updates are retried.
 const VOLUME_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,6 +31,7 @@ pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Rece
         .into_iter()
         .map(|source| node.sources.watch_changes(&namespace, &source));
     let (mut changes, host_ip) = (select_all(watches), node.host_ip());
+    let reporter = node.config.object_faults.add_reporter(VOLUME_CHECK_INTERVAL);
     let mut has_failed = false;
     loop {
         let has_changes = tokio::select! {
@@ -48,8 +50,26 @@ pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Rece
                 tracing::warn!(pod, %error, "failed to update volumes, trying again every minute");
             }
         }
+        reporter.set(result.as_ref().err().and_then(|error| describe_missing_source(&pod, error)));
         has_failed = result.is_err();
     }
+}
+
+/// Other errors come from the API or the disk, which have their own problems.
+fn describe_missing_source(pod: &Pod, error: &VolumeError) -> Option<ObjectFault> {
+    let source = match error {
+        VolumeError::ReadObject(ObjectReadError::NotFound(object)) => format!("the {object}"),
+        VolumeError::KeyNotFound(key) => format!("the key {key} of a ConfigMap or Secret"),
+        _ => return None,
+    };
+    let (namespace, name) = (pod.namespace()?, pod.name_any());
+    let text = format!(
+        "Create {source} again, or remove its volume. Keep the pod until then, because it still has the files"
+    );
+    let fault = ObjectFault::new(ProblemKind::KeepsWarning, "Pod", &namespace, &name).with_explanation(
+        format!("The pod {name} mounts {source}, which no longer exists. A new pod cannot start."),
+    );
+    Some(fault.with_remedy(Remedy::new().correct_object(text, "Pod", &namespace, &name)))
 }
 
 /// Follows the pod's CSI volumes until the task is aborted.

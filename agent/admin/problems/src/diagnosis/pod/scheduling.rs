@@ -33,7 +33,7 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     NodeRejection {
         texts: &[DEVICE_SHORTAGE],
         predicate: "lacks a free device of the kind that the pod requests",
-        correction: "Check the name of the device. If the previous pod holds the device, set `strategy.type: Recreate`",
+        correction: "Check the name of the device. If the previous pod holds the device, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`",
     },
     NodeRejection {
         texts: &["Insufficient "],
@@ -53,12 +53,12 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     NodeRejection {
         texts: &["free ports"],
         predicate: "has another pod on the same host port",
-        correction: "If the previous pod holds the port, set `strategy.type: Recreate`. Otherwise change `hostPort` or `replicas`",
+        correction: "If the previous pod holds the port, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`. Otherwise change `hostPort` or `replicas`",
     },
     NodeRejection {
         texts: &["ReadWriteOncePod"],
         predicate: "is excluded because another pod uses the ReadWriteOncePod claim",
-        correction: "Use one replica and `strategy.type: Recreate`",
+        correction: "Use one replica, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`",
     },
     NodeRejection {
         texts: &["had architecture"],

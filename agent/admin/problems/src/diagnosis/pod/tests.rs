@@ -188,3 +188,13 @@ fn configuration_error_gets_only_the_cause_that_its_message_proves() {
         assert_explained(&pod_with_container("Pending", waiting, json!({})), expected);
     }
 }
+
+#[test]
+fn only_an_immediate_end_gets_the_hint_about_the_foreground() {
+    for (finish, has_hint) in [("2026-01-01T00:00:01Z", true), ("2026-01-01T00:01:00Z", false)] {
+        let end = json!({ "exitCode": 0, "startedAt": "2026-01-01T00:00:00Z", "finishedAt": finish });
+        let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
+        let pod = pod_with_container("Running", waiting, json!({ "terminated": end }));
+        assert_eq!(diagnose_pod(&pod).unwrap().correction.unwrap().contains("foreground"), has_hint);
+    }
+}

@@ -121,6 +121,7 @@ pub(super) fn add_certificate(
 ) {
     match builder.certificate(&owner.reference, &NamespacedName::new(&owner.name.namespace, secret)) {
         Ok(certificate) => {
+            builder.tls_hosts.extend(hosts.iter().map(|host| (host.clone(), owner.reference.clone())));
             let Some(port) = builder.port(builder.ports.https, true) else { return };
             hosts.iter().for_each(|host| port.add_certificate(host, &certificate));
             if !port.shared_certificates.iter().any(|known| Arc::ptr_eq(known, &certificate)) {

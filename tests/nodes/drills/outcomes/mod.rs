@@ -1,5 +1,7 @@
 //! Drills for the faults that only a part of the agent can see.
 
+pub(super) mod silent_faults;
+
 use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind};
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
