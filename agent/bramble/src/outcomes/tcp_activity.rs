@@ -7,7 +7,7 @@ const LISTEN: &str = "0A";
 /// ESTABLISHED, FIN_WAIT2 and TIME_WAIT.
 const WORKING_STATES: [&str; 3] = ["01", "05", "06"];
 
-/// The greatest verdict of a workload's pods is that of the workload.
+/// A workload gets the greatest verdict of its pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionVerdict {
     #[default]
@@ -58,7 +58,8 @@ impl TcpCounters {
         let sockets = read_sockets();
         let connected = outgoing - failures - sockets.connecting;
         // Visitors and probes can cause resets too.
-        let were_all_reset = resets - incoming >= connected || (resets == connected && resets != incoming);
+        let may_be_visitors = resets == incoming && failures == 0;
+        let were_all_reset = resets - incoming >= connected || (resets == connected && !may_be_visitors);
         if sockets.working > 0 || connected > resets {
             ConnectionVerdict::SomeWork
         } else if connected <= 0 || were_all_reset {
@@ -106,6 +107,7 @@ mod tests {
         for (case, [outgoing, incoming, failed_handshakes, received_resets, connecting, working], verdict) in [
             ("refused", [2, 9, 2, 0, 0, 0], AllFail),
             ("reset by the forwarder", [2, 9, 0, 2, 0, 0], AllFail),
+            ("refused and reset, with one visitor", [2, 1, 1, 1, 0, 0], AllFail),
             ("no answer", [1, 0, 0, 0, 1, 0], AllFail),
             ("IPv6 fallback", [4, 0, 2, 0, 0, 0], SomeWork),
             ("monitor", [20, 0, 19, 0, 0, 0], SomeWork),
