@@ -14,6 +14,8 @@ fn worker_directs_an_upgrade_after_a_backup() {
     cluster.api::<Node>().wait_for("node1", "is Ready with the system of a card", |node| {
         api_client::node::is_node_ready(node) && json!(node.status)["nodeInfo"]["osImage"] == OLD_SYSTEM
     });
+    // The worker finds the restarted leader a moment later.
+    cluster.wait_for_healthy_agent(2);
     let bundle = json!({"version": "0.1.0", "board": "rpi-3", "url": "bramble.update"});
     let index = json!({"format": "bramble-update-index/1", "bundles": [bundle]});
     cluster.run(2, &format!("mkdir keys && echo '{index}' >index.json"));
