@@ -21,7 +21,7 @@ pub use event::EventRow;
 pub use gateway::{GatewayRow, HttpListener, HttpRouteRow};
 pub use ingress::IngressRow;
 pub use node::NodeRow;
-pub use pod::PodRow;
+pub use pod::{PodOwner, PodRow};
 pub(crate) use pod_health::RepeatedCrash;
 pub use service::ServiceRow;
 use site_address::valid_port;

@@ -13,6 +13,7 @@ use machine_monitor::{
     scale_problem_delay,
 };
 use nix::sched::{CloneFlags, setns};
+use problems::rows::PodOwner;
 
 use super::tcp_activity::{ConnectionVerdict, OutgoingSockets, TcpCounters};
 
@@ -118,18 +119,13 @@ struct Workload {
 impl Workload {
     /// Returns `None` for the pod of a Job, which is judged by its result.
     fn of_pod(pod: &Pod) -> Option<Self> {
-        let metadata = &pod.metadata;
-        let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
-        let hash = metadata.labels.as_ref().and_then(|labels| labels.get("pod-template-hash"));
-        let (kind, name) = match owner.map(|owner| (owner.kind.as_str(), owner.name.as_str())) {
-            Some(("Job", _)) => return None,
-            None | Some(("Node", _)) => ("Pod", metadata.name.as_deref()?),
-            Some(owner @ ("ReplicaSet", name)) => hash
-                .and_then(|hash| name.strip_suffix(hash.as_str())?.strip_suffix('-'))
-                .map_or(owner, |name| ("Deployment", name)),
-            Some(owner) => owner,
+        let (kind, name) = match PodOwner::new(pod) {
+            None => ("Pod".to_owned(), pod.metadata.name.clone()?),
+            Some(owner) if owner.kind == "Job" => return None,
+            Some(PodOwner { deployment_name: Some(name), .. }) => ("Deployment".to_owned(), name),
+            Some(owner) => (owner.kind, owner.name),
         };
-        Some(Self { kind: kind.to_owned(), namespace: metadata.namespace.clone()?, name: name.to_owned() })
+        Some(Self { kind, namespace: pod.metadata.namespace.clone()?, name })
     }
 
     fn describe_fault(&self, pod: &str) -> ObjectFault {

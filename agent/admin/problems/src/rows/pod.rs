@@ -80,7 +80,7 @@ pub struct PodOwner {
 
 impl PodOwner {
     /// Returns `None` for a static pod, which belongs to its node.
-    fn new(pod: &Pod) -> Option<Self> {
+    pub fn new(pod: &Pod) -> Option<Self> {
         let owner = controller_of(&pod.metadata).filter(|owner| owner.kind != "Node")?;
         let hash = pod.metadata.labels.as_ref().and_then(|labels| labels.get("pod-template-hash"));
         let hash = hash.filter(|_| owner.kind == "ReplicaSet");
