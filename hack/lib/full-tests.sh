@@ -6,7 +6,7 @@ PARTS=(search compare-api compare-ingress old-agent kube-crate volume-faults dri
   x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
 
 # Filters of nextest. The parts slow-nodes, x86-cards and pi3-boot run what no other filter matches, so a new test is not lost.
-CI_CARD_TESTS='(binary_id(qemu::cluster) + binary_id(qemu::manual)) & test(/^x86_/)'
+CI_CARD_TESTS='(binary_id(qemu::cluster) + binary_id(qemu::manual)) & test(/^x86_/) & not test(failed_card)'
 PI3_SMOKE_TESTS='package(qemu) & test(/^smoke_/)'
 OLD_AGENT_TESTS='package(tests) & test(/(^|::)versions::/)'
 KUBE_CRATE_TESTS='package(tests) & test(documented_examples_of_the_kube_crate_work)'
