@@ -86,7 +86,7 @@ fn x86_failed_card_gives_up_its_pod_and_its_volume() -> Result<()> {
 }
 
 fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
-    const READ_TAINTS: &str = "kubectl get node node4 -o jsonpath='taints=({.spec.taints[*].effect})'";
+    const READ_NODE_SPEC: &str = "kubectl get node node4 -o jsonpath={.spec}; echo";
     boot_cards([master, worker])?;
     master.wait_for_success(
         "kubectl get node/node4 serviceaccount/default && kubectl cordon node3",
@@ -110,13 +110,17 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
     let fail_card =
         "sync && mount -o remount,errors=remount-ro /var && echo worn >/sys/fs/ext4/vda4/trigger_fs_error";
     worker.run_successfully(&format!("{fail_card} && ! touch /var/probe"), MINUTE)?;
-    master.wait_for_output(READ_TAINTS, "taints=(NoSchedule)", 3 * MINUTE)?;
-    master.wait_for_output("kube-config info --json", "/dev/vda4 refuses writes", 3 * MINUTE)?;
+    master.wait_for_json(READ_NODE_SPEC, 3 * MINUTE, |spec| spec["taints"][0]["effect"] == "NoSchedule")?;
+    master.wait_for_json("kube-config info --json; true", 3 * MINUTE, |info| {
+        info["clusterProblems"]["problems"].as_array().into_iter().flatten().any(|problem| {
+            problem["key"]["reason"] == "read-only-disk" && problem.to_string().contains("/dev/vda4")
+        })
+    })?;
     wait_for_line_of_this_boot(master)?;
     master.wait_for_output("kubectl logs writer-0", &first_line, 3 * MINUTE)?;
 
     worker.reboot()?;
-    master.wait_for_output(READ_TAINTS, "taints=()", WAIT_TIMEOUT)?;
+    master.wait_for_json(READ_NODE_SPEC, WAIT_TIMEOUT, |spec| spec["taints"][0].is_null())?;
     worker.wait_for_count("cat /sys/fs/ext4/vda4/errors_count", 0, MINUTE)
 }
 
