@@ -5,6 +5,7 @@ use std::time::Duration;
 use agent_socket::ProgressReporter;
 use api_client::{ApiClient, ApiError, escape_object_name};
 use http::Method;
+use kube_core::{ApiResource, DynamicObject, GroupVersionKind, Resource};
 use resources::{array_at, str_at};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -19,11 +20,9 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn collection_path(api_version: &str, namespace: &str, plural: &str) -> String {
-    let root = if api_version.contains('/') { "apis" } else { "api" };
-    match namespace {
-        "" => format!("/{root}/{api_version}/{plural}"),
-        _ => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
-    }
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, ""), plural);
+    DynamicObject::url_path(&resource, Some(namespace).filter(|namespace| !namespace.is_empty()))
 }
 
 impl NamespaceRestoreError {

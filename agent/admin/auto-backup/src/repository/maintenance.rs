@@ -10,7 +10,7 @@ use super::process::{ResticSession, RunMode};
 use crate::error::Result;
 use crate::rules::failure::FailureCause;
 use crate::rules::maintenance::{CHECKED_PARTS, CheckScope, RepositoryDamage};
-use crate::rules::messages::{has_failed_request, parse_damage};
+use crate::rules::messages::{has_check_errors, has_failed_request, parse_damage};
 use crate::rules::snapshots::UNVERIFIED_TAG;
 
 impl ResticSession {
@@ -27,7 +27,7 @@ impl ResticSession {
             run = self.execute(RunMode::Long, &["check", "--with-cache", "--no-lock", &data], None)?;
         }
         let Some(mut failure) = run.failure else { return Ok(RepositoryDamage::default()) };
-        if failure.cause == FailureCause::Damaged || run.messages.contains("repository contains errors") {
+        if failure.cause == FailureCause::Damaged || has_check_errors(&run.messages) {
             failure.cause = FailureCause::Unreadable;
         }
         Ok(parse_damage(&run.messages).ok_or(failure)?)

@@ -9,6 +9,7 @@ use super::recovery_key::RecoveryKey;
 
 pub(crate) const RETRY_TEXT: &str = "returned error, retrying after";
 const MAX_DETAIL_CHARS: usize = 500;
+const CHECK_ERRORS_TEXT: &str = "repository contains errors";
 const WRONG_CHECKSUM_TEXT: &str = "invalid data returned";
 const DAMAGE_SIGNS: [&str; 3] =
     [WRONG_CHECKSUM_TEXT, "ciphertext verification failed", "the repository could be damaged"];
@@ -56,6 +57,11 @@ fn is_failed_request(line: &str) -> bool {
 /// Whether the target has refused a read or broken it off. The other errors of that run then prove nothing.
 pub(crate) fn has_failed_request(messages: &str) -> bool {
     messages.lines().any(is_failed_request)
+}
+
+/// Whether `restic check` ran to its end, and found files that are damaged or that it could not read.
+pub(crate) fn has_check_errors(messages: &str) -> bool {
+    messages.contains(CHECK_ERRORS_TEXT)
 }
 
 pub(crate) fn is_target_full(messages: &str) -> bool {
@@ -179,7 +185,7 @@ pub(crate) fn summarize_messages(messages: &str, key: &RecoveryKey) -> String {
         key.hide_credentials(message).lines().next().unwrap_or_default().trim().to_owned()
     };
     let mut lines = messages.lines().map(unwrap_json).filter(|line| {
-        line.contains(char::is_alphabetic) && !contains_any(line, &["@@@", "repository contains errors"])
+        line.contains(char::is_alphabetic) && !contains_any(line, &["@@@", CHECK_ERRORS_TEXT])
     });
     let lines: Vec<String> =
         [lines.next(), lines.rfind(|line| line.starts_with("Fatal"))].into_iter().flatten().collect();
