@@ -1,1 +1,1 @@
-"""The parts of hack/compare-api."""
+"""What hack/compare-api and hack/compare-controllers share."""

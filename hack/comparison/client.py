@@ -7,7 +7,7 @@ import secrets
 import ssl
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -89,6 +89,15 @@ class ApiClient:
         if response.status in (404, 405, 415):
             self.connection.close()
         return Response(response.status, content)
+
+    def watch(self, path: str) -> Iterator[Any]:
+        """Yields the events of a watch until the server ends it, and none if the server refuses the watch."""
+        self.connection.close()
+        self.connection.timeout = None
+        self.connection.request("GET", path, headers={"Authorization": f"Bearer {self.token}"})
+        response = self.connection.getresponse()
+        if response.status == 200:
+            yield from map(json.loads, response)
 
     def require(self, method: str, path: str, body: Any = None) -> Any:
         """Sends a request that prepares the comparison. Exits if the request fails."""

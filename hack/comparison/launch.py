@@ -1,5 +1,6 @@
-"""Starts and stops the two API servers, each with an empty temporary directory."""
+"""Starts and stops the two control planes, each with an empty temporary directory."""
 
+import json
 import os
 import socket
 import subprocess
@@ -26,7 +27,7 @@ def local_url(scheme: str, port: int) -> str:
 
 @contextmanager
 def server_directory(token: str) -> Generator[Path]:
-    with tempfile.TemporaryDirectory(prefix="compare-api-") as name:
+    with tempfile.TemporaryDirectory(prefix="comparison-") as name:
         (Path(name) / "tokens.csv").write_text(f'{token},admin,admin,"system:masters"\n')
         yield Path(name)
 
@@ -59,7 +60,7 @@ def running_programs(directory: Path, commands: dict[Path, list[str]], url: str,
 
 
 @contextmanager
-def running_bramble(port: int, token: str) -> Generator[str]:
+def running_bramble(port: int, token: str, *options: str) -> Generator[str]:
     """Yields the URL of the API."""
     program = os.environ.get("BRAMBLE_BIN")
     if not program:
@@ -67,22 +68,45 @@ def running_bramble(port: int, token: str) -> Generator[str]:
         program = REPO / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/bramble"
     url = local_url("https", port)
     with server_directory(token) as directory:
-        arguments = ["agent", "--roles=control-plane", "--no-controllers", "--no-scheduler", f"--bind=127.0.0.1:{port}"]
+        arguments = ["agent", "--roles=control-plane", f"--bind=127.0.0.1:{port}", *options]
         arguments += [f"--data-dir={directory}/data", f"--token-file={directory}/tokens.csv"]
         with running_programs(directory, {Path(program): arguments}, url, token):
             yield url
 
 
+def install_upstream() -> Path:
+    """Returns the directory of the programs."""
+    upstream.install()
+    return upstream.PREFIX / "bin"
+
+
 @contextmanager
-def running_upstream(programs: Path | None, port: int, token: str) -> Generator[str]:
+def running_upstream(programs: Path | None, port: int, token: str, *options: str) -> Generator[str]:
     """Yields the URL of the API. etcd uses the two ports after `port`."""
-    if not programs:
-        upstream.install()
-        programs = upstream.PREFIX / "bin"
+    programs = programs or install_upstream()
     url = local_url("https", port)
     arguments = upstream.program_arguments(etcd_url=local_url("http", port + 1), peer_url=local_url("http", port + 2))
-    arguments["kube-apiserver"] += [f"--secure-port={port}", "--token-auth-file=tokens.csv", "--allow-privileged"]
+    arguments["kube-apiserver"] += [f"--secure-port={port}", "--token-auth-file=tokens.csv", "--allow-privileged", *options]
+    arguments["etcd"].append("--unsafe-no-fsync")
     with server_directory(token) as directory:
         upstream.create_credentials(directory)
         with running_programs(directory, {programs / name: arguments[name] for name in ("etcd", "kube-apiserver")}, url, token):
             yield url
+
+
+@contextmanager
+def running_upstream_clients(commands: dict[Path, list[str]], url: str, token: str) -> Generator[None]:
+    """Runs programs such as kube-scheduler as administrators of the API at `url`."""
+    kubeconfig = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": "peer",
+        "contexts": [{"name": "peer", "context": {"cluster": "peer", "user": "admin"}}],
+        "clusters": [{"name": "peer", "cluster": {"server": url, "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "admin", "user": {"token": token}}],
+    }
+    common = ["--kubeconfig=kubeconfig", "--secure-port=0", "--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"]
+    with server_directory(token) as directory:
+        (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
+        with running_programs(directory, {program: common + options for program, options in commands.items()}, url, token):
+            yield

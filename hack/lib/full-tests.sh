@@ -2,8 +2,8 @@
 # The parts of `hack/test --full`, which sources this file and describes them in its help. The part `a-b` is the function
 # `run_part_a_b`. A part builds what it needs before its tests start, so it can run alone.
 
-PARTS=(search compare-api compare-ingress old-agent kube-crate volume-faults drills slow-nodes under-load installers x86-cards
-  x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
+PARTS=(search compare-api compare-controllers compare-ingress old-agent kube-crate volume-faults drills slow-nodes under-load
+  installers x86-cards x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
 
 # Filters of nextest. The parts slow-nodes, x86-cards and pi3-boot run what no other filter matches, so a new test is not lost.
 CI_CARD_TESTS='(binary_id(qemu::cluster) + binary_id(qemu::manual)) & test(/^x86_/) & not test(failed_card)'
@@ -51,6 +51,11 @@ run_part_search() {
 run_part_compare_api() {
   step "compare-api: the answers of Bramble and kube-apiserver. Differences are listed in $OUT/compare-api.txt"
   hack/compare-api --out "$OUT/compare-api.txt"
+}
+
+run_part_compare_controllers() {
+  step "compare-controllers: scenarios on Bramble and on upstream. Their steps are listed in $OUT/compare-controllers.txt"
+  hack/compare-controllers --out "$OUT/compare-controllers.txt"
 }
 
 run_part_compare_ingress() {

@@ -4,9 +4,9 @@ import functools
 import operator
 from typing import Any
 
-from comparison.changes import Change, FieldPath
+from comparison.api.changes import Change, FieldPath
+from comparison.api.session import DRY_RUN, Session
 from comparison.client import APPLY_PATCH, JSON_PATCH, MERGE_PATCH, PROTOBUF, STRATEGIC_PATCH, ApiClient
-from comparison.session import DRY_RUN, Session
 
 JSON_PATCHES: list[Any] = [
     [{"op": "test", "path": "/metadata/labels/app", "value": "web"}, {"op": "add", "path": "/metadata/labels/a~1b", "value": ""}],

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 
-from comparison import deletions, subresources, writes
-from comparison.catalog import Kind
+from comparison.api import deletions, subresources, writes
+from comparison.api.catalog import Kind
+from comparison.api.session import Recording, Session
 from comparison.client import ApiClient
-from comparison.session import Recording, Session
 
 OPERATIONS: dict[str, Callable[[Session], None]] = {
     "create": writes.create,

@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from comparison.catalog import Kind
+from comparison.api.catalog import Kind
 
 # The names of fields, and 0 for the first item of a list.
 FieldPath = tuple[str | int, ...]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from comparison.client import Response
+from comparison.intended import ABSENT, Difference
 
 # Values that a server chooses. The times in requests are before 2021.
 GENERATED_VALUES = [
@@ -19,7 +20,6 @@ GENERATED_VALUES = [
 # A server writes the status of these kinds in the background, so the status and the resourceVersion depend on the moment.
 BACKGROUND_STATUS_KINDS = ("CustomResourceDefinition", "APIService", "FlowSchema")
 CLIENT_MANAGERS = ("creator", "editor", "first", "second", "before-first-apply")
-ABSENT = "absent"
 
 
 class Answer(NamedTuple):
@@ -28,16 +28,6 @@ class Answer(NamedTuple):
     body: Any
     # Why the request was refused. It is not compared.
     message: str
-
-
-class Difference(NamedTuple):
-    # `code`, or the path of a field.
-    place: str
-    bramble: str
-    upstream: str
-
-    def __str__(self) -> str:
-        return f"{self.place}: Bramble {self.bramble}, upstream {self.upstream}"
 
 
 def to_answer(response: Response, previous_version: str | None) -> Answer:

@@ -5,9 +5,9 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from comparison.answers import BACKGROUND_STATUS_KINDS, Answer, to_answer
-from comparison.catalog import Kind
-from comparison.changes import Change, all_changes, sample_changes
+from comparison.api.answers import BACKGROUND_STATUS_KINDS, Answer, to_answer
+from comparison.api.catalog import Kind
+from comparison.api.changes import Change, all_changes, sample_changes
 from comparison.client import JSON, MERGE_PATCH, ApiClient, Response, wait_until
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"

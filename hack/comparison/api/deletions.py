@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from comparison.answers import BACKGROUND_STATUS_KINDS
-from comparison.changes import Change
+from comparison.api.answers import BACKGROUND_STATUS_KINDS
+from comparison.api.changes import Change
+from comparison.api.session import DRY_RUN, Session
 from comparison.client import MERGE_PATCH, RUN
-from comparison.session import DRY_RUN, Session
 
 OPTIONS: list[Any] = [
     {},

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from comparison.changes import OWNER, Change
+from comparison.api.changes import OWNER, Change
+from comparison.api.session import DRY_RUN, Session
 from comparison.client import APPLY_PATCH, JSON, MERGE_PATCH, STRATEGIC_PATCH
-from comparison.session import DRY_RUN, Session
 
 # The method, the query and the content type of each way to write.
 WRITES = {
