@@ -17,7 +17,7 @@ use kube_core::{DynamicObject, Resource, ResourceExt};
 use tokio::time::Instant;
 
 use crate::cache::kind::{KindId, Kinds, Object, TYPED_KIND_COUNT, TypedKind, typed, with_typed_kinds};
-use crate::cache::metadata_index::{MetadataIndex, ObjectKey};
+use crate::cache::metadata_index::{MetadataEntry, MetadataIndex, ObjectKey};
 use crate::cache::relation_index::{Relation, RelationIndex};
 use crate::nodes::conditions;
 use crate::pod;
@@ -125,8 +125,14 @@ pub(crate) struct NodeHeartbeat {
     pub(crate) reported_time: Option<Time>,
     /// Since when the node has reported that it is not ready. `None` while it reports that it is ready.
     pub(crate) not_ready_since: Option<Instant>,
-    /// When each of the node's taints was first seen, by the taint's key.
-    pub(crate) taints_first_seen: BTreeMap<String, Instant>,
+    /// When each of the node's taints was first seen, by the taint's key and effect.
+    taints_first_seen: BTreeMap<(String, String), Instant>,
+}
+
+impl NodeHeartbeat {
+    pub(crate) fn tainted_since(&self, key: &str, effect: &str) -> Option<Instant> {
+        self.taints_first_seen.get(&(key.to_owned(), effect.to_owned())).copied()
+    }
 }
 
 macro_rules! define_cluster_state {
@@ -234,7 +240,7 @@ impl ClusterState {
         match change {
             Change::Listed { kind, version, objects } => self.apply_list(kind, version, objects, now),
             Change::Applied(object) if self.precedes_last_list(&object) => Vec::new(),
-            Change::Applied(object) => self.apply_object(object, now).into_iter().collect(),
+            Change::Applied(object) => self.apply_object(object, now),
             Change::Deleted(object) => {
                 let was_known = self.metadata.delete(object.kind(), object.meta());
                 let (namespace, name) = namespaced_name(object.meta());
@@ -278,24 +284,22 @@ impl ClusterState {
         let listed_names: HashSet<_> = objects.iter().map(|o| namespaced_name(o.meta())).collect();
         let missing_keys = self.metadata.find_missing(kind, version, &listed_names);
         let mut diffs: Vec<Diff> = missing_keys.iter().filter_map(|key| self.remove_missing(key)).collect();
-        diffs.extend(objects.into_iter().filter_map(|object| self.apply_object(object, now)));
+        diffs.extend(objects.into_iter().flat_map(|object| self.apply_object(object, now)));
         self.list_versions.insert(kind, version);
         diffs
     }
 
     fn remove_missing(&mut self, key: &ObjectKey) -> Option<Diff> {
         let entry = self.metadata.remove_missing(key)?;
-        let meta = ObjectMeta {
-            name: Some(entry.name.clone()),
-            namespace: Some(entry.namespace.clone()).filter(|ns| !ns.is_empty()),
-            uid: Some(entry.uid.clone()),
-            owner_references: Some(entry.owners.clone()),
-            ..ObjectMeta::default()
-        };
-        let old = self.uncache_object(key.0, &key.1, &key.2);
-        let old = old.unwrap_or_else(|| Object::Meta(key.0, Box::new(meta)));
+        Some(self.remove_object(&entry))
+    }
+
+    /// Removes an object whose deletion no watch has reported.
+    fn remove_object(&mut self, entry: &MetadataEntry) -> Diff {
+        let old = self.uncache_object(entry.kind, &entry.namespace, &entry.name);
+        let old = old.unwrap_or_else(|| entry.to_object());
         self.forget_object(&old);
-        Some(Diff { old: Some(old), new: None })
+        Diff { old: Some(old), new: None }
     }
 
     /// Returns the EndpointSlices with the label of a service.
@@ -339,16 +343,17 @@ impl ClusterState {
         self.relations.get(relation).into_iter().flatten().filter_map(|key| cache.0.get(key)).map(Arc::as_ref)
     }
 
-    fn apply_object(&mut self, object: Object, now: Instant) -> Option<Diff> {
-        if !self.metadata.apply(object.kind(), object.meta()) {
-            return None;
-        }
+    /// If the object replaces another object of the same name, the result is a deletion and a creation.
+    fn apply_object(&mut self, object: Object, now: Instant) -> Vec<Diff> {
+        let Ok(mut old_entry) = self.metadata.apply(object.kind(), object.meta()) else { return Vec::new() };
+        let predecessor = old_entry.take_if(|entry| Some(&entry.uid) != object.meta().uid.as_ref());
+        let deletion = predecessor.map(|entry| self.remove_object(&entry));
         self.record_observed_times(&object, now);
         self.record_missing_token(&object);
-        let old = self.cache_object(object.clone());
+        let old = self.cache_object(object.clone()).or_else(|| old_entry.map(|entry| entry.to_object()));
         old.iter().for_each(|old| self.relations.remove(old));
         self.relations.add(&object);
-        Some(Diff { old, new: Some(object) })
+        deletion.into_iter().chain([Diff { old, new: Some(object) }]).collect()
     }
 
     /// Records when a pod became ready, a node last reported, and an event last changed.
@@ -386,7 +391,11 @@ impl ClusterState {
                 let heartbeat = self.node_heartbeat(name, now);
                 heartbeat.not_ready_since =
                     if is_ready { None } else { heartbeat.not_ready_since.or(Some(now)) };
-                let keys = node.spec.iter().flat_map(|s| s.taints.iter().flatten()).map(|t| t.key.clone());
+                let keys = node
+                    .spec
+                    .iter()
+                    .flat_map(|s| s.taints.iter().flatten())
+                    .map(|t| (t.key.clone(), t.effect.clone()));
                 let first_seen_times = keys
                     .map(|key| (key.clone(), heartbeat.taints_first_seen.get(&key).copied().unwrap_or(now)));
                 heartbeat.taints_first_seen = first_seen_times.collect();

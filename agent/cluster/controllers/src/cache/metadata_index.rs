@@ -14,7 +14,7 @@ use std::{
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use crate::cache::kind::KindId;
+use crate::cache::kind::{KindId, Object};
 
 /// Number of deleted objects that are remembered, so that a late response does not bring one of them back.
 const MAX_DELETED_UIDS: usize = 8192;
@@ -32,6 +32,23 @@ pub(crate) struct MetadataEntry {
     pub(crate) finalizers: Vec<String>,
     pub(crate) deleting: bool,
 }
+
+impl MetadataEntry {
+    /// Returns an object with the identity and the owners of this entry.
+    pub(super) fn to_object(&self) -> Object {
+        let meta = ObjectMeta {
+            name: Some(self.name.clone()),
+            namespace: Some(self.namespace.clone()).filter(|namespace| !namespace.is_empty()),
+            uid: Some(self.uid.clone()),
+            owner_references: Some(self.owners.clone()),
+            ..ObjectMeta::default()
+        };
+        Object::Meta(self.kind, Box::new(meta))
+    }
+}
+
+/// A version of an object is not newer than the version in the index.
+pub(crate) struct OutdatedVersion;
 
 /// Kind, namespace and name of an object.
 pub(crate) type ObjectKey = (KindId, String, String);
@@ -73,22 +90,26 @@ pub(crate) struct MetadataIndex {
 }
 
 impl MetadataIndex {
-    /// Stores a version of an object. Returns `false` if it is not newer than the stored one.
-    pub(crate) fn apply(&mut self, kind: KindId, meta: &ObjectMeta) -> bool {
-        let Some(entry) = metadata_entry(kind, meta) else { return false };
+    /// Stores a version of an object. Returns the previous entry of this name.
+    pub(crate) fn apply(
+        &mut self,
+        kind: KindId,
+        meta: &ObjectMeta,
+    ) -> Result<Option<Arc<MetadataEntry>>, OutdatedVersion> {
+        let entry = metadata_entry(kind, meta).ok_or(OutdatedVersion)?;
         if self.deleted_uids.contains(&entry.uid)
             || (self.delete_accepted.contains(&entry.uid) && !entry.deleting)
         {
-            return false;
+            return Err(OutdatedVersion);
         }
         let key = object_key(&entry);
         if self.by_key.get(&key).is_some_and(|old| old.revision >= entry.revision) {
-            return false;
+            return Err(OutdatedVersion);
         }
-        self.remove(&key);
+        let old_entry = self.remove(&key);
         self.dependents.extend(entry.owners.iter().map(|owner| dependent_pair(owner, &entry)));
         self.insert(key, entry);
-        true
+        Ok(old_entry)
     }
 
     /// Removes a deleted object. Returns `false` if the index did not contain it.

@@ -46,13 +46,15 @@ pub(crate) struct ReconcileKey {
     pub(crate) name: String,
 }
 
-/// A changed object, from which a [`Watch`] determines what has to be reconciled.
+/// One version of a changed object, from which a [`Watch`] determines what has to be reconciled.
+///
+/// After an update, a watch gets the old and the new version in turn. An owner or a selector that the object has just
+/// left would otherwise never learn of the change.
 pub(crate) struct ObjectChange<'a, K> {
-    /// The object after the change, or its last version if it was deleted.
+    /// If only the metadata of the kind is cached, an old version lacks labels and annotations.
     pub(crate) object: &'a K,
-    /// The version that `object` replaced. `None` if the object was created or deleted, and for kinds of
-    /// which only the metadata is cached.
-    pub(crate) old: Option<&'a K>,
+    /// Lets a watch skip updates of fields that it does not read. `None` if the object was created or deleted.
+    pub(crate) other_version: Option<&'a K>,
     pub(crate) is_deleted: bool,
     /// The cluster after the change.
     pub(crate) cluster: &'a ClusterState,
@@ -81,7 +83,7 @@ pub(crate) trait ChangeMapper: Sync {
 
 impl<K: TypedKind> ChangeMapper for Watch<K> {
     fn names_to_reconcile(&self, diff: &Diff, cluster: &ClusterState) -> Vec<ObjectName> {
-        ObjectChange::new(diff, cluster, K::from_object).map(|change| (self.0)(&change)).unwrap_or_default()
+        map_each_version(diff, cluster, K::from_object, self.0)
     }
 }
 
@@ -91,32 +93,28 @@ impl ChangeMapper for WatchMetadata {
             &Object::Meta(kind, ref meta) if cluster.is_kind(kind, self.group, self.kind) => Some(&**meta),
             _ => None,
         };
-        ObjectChange::new(diff, cluster, select).map(|change| (self.map)(&change)).unwrap_or_default()
+        map_each_version(diff, cluster, select, self.map)
     }
 }
 
 impl ChangeMapper for WatchAll {
     fn names_to_reconcile(&self, diff: &Diff, cluster: &ClusterState) -> Vec<ObjectName> {
-        ObjectChange::new(diff, cluster, Some).map(|change| (self.0)(&change)).unwrap_or_default()
+        map_each_version(diff, cluster, Some, self.0)
     }
 }
 
-impl<'a, K> ObjectChange<'a, K> {
-    /// Returns `None` if `select` returns `None`, because the object is of a different kind.
-    fn new(
-        diff: &'a Diff,
-        cluster: &'a ClusterState,
-        select: impl Fn(&'a Object) -> Option<&'a K>,
-    ) -> Option<Self> {
-        let object = select(diff.latest()?)?;
-        let old = diff.new.as_ref().and(diff.old.as_ref()).and_then(select);
-        Some(Self { object, old, is_deleted: diff.new.is_none(), cluster })
-    }
-
-    /// The old and the new version. Both matter if, for example, the labels of an object have changed.
-    pub(crate) fn versions(&self) -> impl Iterator<Item = &'a K> {
-        self.old.into_iter().chain([self.object])
-    }
+/// `select` returns `None` for an object of a kind that is not watched.
+fn map_each_version<'a, K: 'a>(
+    diff: &'a Diff,
+    cluster: &'a ClusterState,
+    select: impl Fn(&'a Object) -> Option<&'a K>,
+    map: NamesToReconcile<K>,
+) -> Vec<ObjectName> {
+    let (old, new) = (diff.old.as_ref().and_then(&select), diff.new.as_ref().and_then(&select));
+    let changes = [(old, new), (new, old)].into_iter().filter_map(|(object, other_version)| {
+        Some(ObjectChange { object: object?, other_version, is_deleted: new.is_none(), cluster })
+    });
+    changes.flat_map(|change| map(&change)).collect()
 }
 
 impl ObjectName {
@@ -136,8 +134,8 @@ impl ObjectName {
 }
 
 /// Returns the names of objects.
-pub(crate) fn names_of<'a, K: TypedKind>(objects: impl Iterator<Item = &'a K>) -> Vec<ObjectName> {
-    objects.map(|object| ObjectName::from_metadata(object.meta())).collect()
+pub(crate) fn names_of<'a, K: TypedKind>(objects: impl IntoIterator<Item = &'a K>) -> Vec<ObjectName> {
+    objects.into_iter().map(|object| ObjectName::from_metadata(object.meta())).collect()
 }
 
 /// Returns the keys of all controllers that a change may concern, in the order of the controllers.
@@ -248,7 +246,7 @@ mod tests {
         kind: Some(ReplicaSet::KIND),
         owns: &[Pod::KIND],
         watches: &[
-            &Watch::<Pod>(|change| names_of(change.versions())),
+            &Watch::<Pod>(|change| names_of([change.object])),
             &Watch::<Node>(|_| panic!("this is not a node")),
         ],
     };

@@ -210,6 +210,10 @@ impl ClusterSimulation {
             let old_changes = self.fixture.sim.watch_events.len();
             self.run_until_idle();
             let is_quiet = self.changes_since(old_changes).is_empty();
+            // The check reconciles all objects, which is too slow for each quiet minute.
+            if !is_quiet || [0, QUIET_MINUTES - 1].contains(&quiet_minutes) {
+                self.assert_no_lost_wakeup();
+            }
             quiet_minutes = if is_quiet { quiet_minutes + 1 } else { 0 };
             if quiet_minutes == QUIET_MINUTES {
                 return;
@@ -227,7 +231,7 @@ impl ClusterSimulation {
             for node in NODES {
                 self.run_kubelet(node);
             }
-            self.fixture.reconcile_until_idle();
+            self.fixture.drain_queue();
             self.run_scheduler();
             if self.changes_since(old_changes).is_empty() {
                 return;
@@ -263,9 +267,9 @@ fn object_event<K: TypedKind>(verb: &str, value: &Value) -> ObjectEvent<K> {
 }
 
 /// Runs a cluster with random faults, which must recover each time the faults end.
-fn simulate_faults(seed: u64, damage_writes: fn(&mut Vec<ApiWrite>)) -> ClusterSimulation {
+fn simulate_faults(seed: u64, inject_bug: fn(&mut ControllerFixture)) -> ClusterSimulation {
     let mut sim = ClusterSimulation::new(seed);
-    sim.fixture.damage_writes = damage_writes;
+    inject_bug(&mut sim.fixture);
     for _ in 0..2 {
         sim.is_fault_free = false;
         for _ in 0..150 {

@@ -8,14 +8,15 @@ use std::{
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use kube_core::{ApiResource, GroupVersionKind};
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{SimulatedApi, test_config, watch_event_to_change};
+use super::{SimulatedApi, parse_object, test_config, watch_event_to_change};
 use crate::ControllerManagerConfig;
-use crate::cache::cluster_state::{Change, ClusterState};
-use crate::cache::kind::KindId;
+use crate::cache::cluster_state::{Change, ClusterState, Diff};
+use crate::cache::kind::{KindId, KindInfo};
 use crate::framework::controller::{Controller, ReconcileKey, keys_to_reconcile};
 use crate::framework::reconcile::{ReconcileContext, ReconcileFailure};
 use crate::framework::rewrite_backoff::RewriteBackoff;
@@ -41,6 +42,8 @@ pub(crate) struct ControllerFixture {
     last_failures: BTreeMap<ReconcileKey, ReconcileFailure>,
     /// Changes the writes of each reconcile, to inject a bug.
     pub(crate) damage_writes: fn(&mut Vec<ApiWrite>),
+    /// Injects a bug: watches do not get the old version of an updated object.
+    pub(crate) hides_old_versions: bool,
     rng: StdRng,
     config: ControllerManagerConfig,
 }
@@ -65,13 +68,23 @@ impl ControllerFixture {
             due_times: BTreeMap::new(),
             last_failures: BTreeMap::new(),
             damage_writes: |_| {},
+            hides_old_versions: false,
             rng: StdRng::seed_from_u64(1),
             config: test_config(),
         }
     }
 
+    /// Adds a namespaced kind of which only the metadata is cached.
+    pub(crate) fn add_custom_kind(&mut self, kind: &str) -> KindId {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("example.com", "v1", kind));
+        self.sim.kinds.push(KindInfo { resource, namespaced: true });
+        self.change_leader();
+        KindId(self.sim.kinds.len() - 1)
+    }
+
     fn apply_change(&mut self, change: Change) {
-        for diff in self.cluster.apply(change, self.now) {
+        for mut diff in self.cluster.apply(change, self.now) {
+            diff.old.take_if(|_| self.hides_old_versions && diff.new.is_some());
             self.queued_keys.extend(keys_to_reconcile(&self.active_controllers, &self.cluster, &diff));
         }
     }
@@ -202,8 +215,54 @@ impl ControllerFixture {
         }
     }
 
-    /// Reconciles until nothing is left to do at the current time.
+    /// Returns a key whose reconcile would change an object although no timer is set for the key. If the queue is empty, a
+    /// watch has missed a change, and the work would wait for the next leader.
+    pub(crate) fn find_lost_wakeup(&self) -> Option<(ReconcileKey, ApiWrite)> {
+        let keys_of_new_leader = self.sim.objects.iter().flat_map(|((kind, ..), value)| {
+            let diff = Diff { old: None, new: Some(parse_object(*kind, value.clone())) };
+            keys_to_reconcile(&self.active_controllers, &self.cluster, &diff)
+        });
+        let keys: BTreeSet<_> = keys_of_new_leader.filter(|key| !self.due_times.contains_key(key)).collect();
+        keys.into_iter().find_map(|key| {
+            let mut outcome = key.reconcile(&mut ReconcileContext {
+                cluster: &self.cluster,
+                config: &self.config,
+                wall_time: self.wall_time,
+                now: self.now,
+                rng: &mut self.rng.clone(),
+                last_failure: None,
+            });
+            (self.damage_writes)(&mut outcome.writes);
+            outcome.writes.into_iter().find(|write| self.changes_object(write)).map(|write| (key, write))
+        })
+    }
+
+    fn changes_object(&self, write: &ApiWrite) -> bool {
+        match write {
+            ApiWrite::Perform(action) => {
+                action.simulate(&self.sim).ok().flatten().is_some_and(|write| self.changes_object(&write))
+            }
+            // The cache cannot tell whether the fields differ, so each reconcile returns `EnsureFields`.
+            ApiWrite::EnsureFields { .. }
+            | ApiWrite::RecordEvent(_)
+            | ApiWrite::RequireAbsent { .. }
+            | ApiWrite::RequireUnchanged { .. }
+            | ApiWrite::RequireForegroundDeletion { .. }
+            | ApiWrite::RequireNoDependents { .. } => false,
+            _ => true,
+        }
+    }
+
+    /// Reconciles until the queue is empty, and checks that no work is left at the current time.
     pub(crate) fn reconcile_until_idle(&mut self) {
+        self.drain_queue();
+        if let Some((key, write)) = self.find_lost_wakeup() {
+            panic!("lost wake-up of {key:?}: {write:?}");
+        }
+    }
+
+    /// Delivers all changes and reconciles until the queue is empty.
+    pub(crate) fn drain_queue(&mut self) {
         for _ in 0..2000 {
             self.deliver_changes(usize::MAX);
             if !self.reconcile_next(usize::MAX) && self.collected_changes == self.sim.watch_events.len() {
@@ -221,7 +280,7 @@ impl ControllerFixture {
     pub(crate) fn advance_time(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            self.reconcile_until_idle();
+            self.drain_queue();
             let next_time = self.due_times.values().min().copied().filter(|time| *time <= end).unwrap_or(end);
             let step = next_time.saturating_duration_since(self.now);
             self.now += step;

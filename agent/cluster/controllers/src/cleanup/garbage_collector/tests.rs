@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::GARBAGE_COLLECTOR;
-use crate::cache::kind::TypedKind;
+use crate::cache::kind::{KindId, TypedKind};
 use crate::cleanup::namespace::NAMESPACE_CONTROLLER;
 use crate::cleanup::podgc::POD_GC_CONTROLLER;
 use crate::framework::controller::ReconcileKey;
 use crate::framework::write::{DeletionPropagation, TargetObject};
-use crate::testing::{SimulatedApi, run_reconcile, test_config, watch_event_to_change};
+use crate::testing::{ControllerFixture, SimulatedApi, run_reconcile, test_config, watch_event_to_change};
 
 /// Creates the deployment `web`, its replica set and a pod of that replica set.
 fn deployment_with_dependents() -> SimulatedApi {
@@ -228,4 +228,49 @@ fn cycle_of_owner_references_is_deleted() {
         .unwrap();
     collect_garbage(&mut sim);
     assert!(sim.objects.is_empty());
+}
+
+/// Returns a cluster in which the custom resources `a` and `b` own a third one.
+fn fixture_with_shared_dependent() -> (ControllerFixture, KindId) {
+    let mut fixture = ControllerFixture::new(&[&GARBAGE_COLLECTOR]);
+    let kind = fixture.add_custom_kind("Database");
+    let owners = ["a", "b"].map(|name| {
+        let owner = fixture.sim.create(kind, json!({"metadata": {"name": name, "namespace": "d"}})).unwrap();
+        json!({"apiVersion": "example.com/v1", "kind": "Database", "name": name, "uid": uid_of(&owner), "blockOwnerDeletion": true})
+    });
+    let dependent = json!({"metadata": {"name": "shared", "namespace": "d", "ownerReferences": owners}});
+    fixture.sim.create(kind, dependent).unwrap();
+    fixture.reconcile_until_idle();
+    (fixture, kind)
+}
+
+fn object_names(sim: &SimulatedApi) -> Vec<&str> {
+    sim.objects.keys().map(|(_, _, name)| name.as_str()).collect()
+}
+
+#[test]
+fn foreground_deletion_ends_when_a_shared_dependent_leaves_its_owner() {
+    for (has_bug, names) in [(false, vec!["b", "shared"]), (true, vec!["a", "b", "shared"])] {
+        let (mut fixture, kind) = fixture_with_shared_dependent();
+        fixture.hides_old_versions = has_bug;
+        fixture
+            .sim
+            .delete(&TargetObject::named(kind, "d", "a"), None, DeletionPropagation::Foreground)
+            .unwrap();
+        fixture.drain_queue();
+        assert_eq!(object_names(&fixture.sim), names);
+        assert_eq!(fixture.find_lost_wakeup().is_some(), has_bug);
+    }
+}
+
+#[test]
+fn dependent_is_collected_if_only_the_successors_of_its_owners_are_seen() {
+    let (mut fixture, kind) = fixture_with_shared_dependent();
+    for name in ["a", "b"] {
+        // As during an interrupted watch, no event reports the deletion.
+        let owner = fixture.sim.objects.remove(&(kind, "d".to_owned(), name.to_owned())).unwrap();
+        fixture.sim.create(kind, owner).unwrap();
+    }
+    fixture.reconcile_until_idle();
+    assert_eq!(object_names(&fixture.sim), ["a", "b"]);
 }

@@ -1,29 +1,32 @@
-//! Shows that the simulation detects bugs of controllers. Each one changes the writes that reconciles return.
+//! Shows that the simulation detects bugs of controllers.
 
 use std::{cell::Cell, panic};
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
-use super::{Lease, Pod, simulate_faults};
+use super::{ControllerFixture, Lease, Pod, simulate_faults};
 use crate::cache::kind::{KindId, TypedKind};
 use crate::framework::write::ApiWrite;
 
 /// Number of seeds after which a bug counts as undetected.
 const MAX_SEEDS: u64 = 30;
 
-type InjectedBug = fn(&mut Vec<ApiWrite>);
+type InjectedBug = fn(&mut ControllerFixture);
 
-const INJECTED_BUGS: [(&str, InjectedBug); 7] = [
-    ("ForcedEviction", force_evictions),
-    ("KeptPods", keep_pods),
-    ("KeptFinalizers", keep_finalizers),
-    ("UnconditionalDeletion", delete_any_version),
-    ("TrustedOwners", |writes| trust_cache_of(ReplicaSet::KIND, writes)),
-    ("TrustedLeases", |writes| trust_cache_of(Lease::KIND, writes)),
-    ("TrustedDependents", |writes| {
-        writes.retain(|write| !matches!(write, ApiWrite::RequireNoDependents { .. }))
-    }),
+const INJECTED_BUGS: [(&str, InjectedBug); 8] = [
+    ("ForcedEviction", |fixture| fixture.damage_writes = force_evictions),
+    ("KeptPods", |fixture| fixture.damage_writes = keep_pods),
+    ("KeptFinalizers", |fixture| fixture.damage_writes = keep_finalizers),
+    ("UnconditionalDeletion", |fixture| fixture.damage_writes = delete_any_version),
+    ("TrustedOwners", |fixture| fixture.damage_writes = |writes| trust_cache_of(ReplicaSet::KIND, writes)),
+    ("TrustedLeases", |fixture| fixture.damage_writes = |writes| trust_cache_of(Lease::KIND, writes)),
+    ("TrustedDependents", |fixture| fixture.damage_writes = trust_cached_dependents),
+    ("IgnoredOldVersions", |fixture| fixture.hides_old_versions = true),
 ];
+
+fn trust_cached_dependents(writes: &mut Vec<ApiWrite>) {
+    writes.retain(|write| !matches!(write, ApiWrite::RequireNoDependents { .. }));
+}
 
 /// Deletes objects even if they have changed since they were cached.
 fn delete_any_version(writes: &mut Vec<ApiWrite>) {

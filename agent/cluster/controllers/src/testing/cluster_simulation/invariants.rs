@@ -12,6 +12,13 @@ use super::{ClusterSimulation, NODES, workloads::JOB_COMPLETIONS};
 use crate::pod;
 
 impl ClusterSimulation {
+    /// No reconcile has work left when the queue is empty.
+    pub(super) fn assert_no_lost_wakeup(&self) {
+        if let Some((key, write)) = self.fixture.find_lost_wakeup() {
+            panic!("seed {}: lost wake-up of {key:?}: {write:?}", self.seed);
+        }
+    }
+
     /// Asserts that no two nodes run a pod of a StatefulSet with the same name, also if a node is disconnected.
     pub(super) fn assert_stateful_pods_run_once(&self) {
         let mut names = BTreeSet::new();

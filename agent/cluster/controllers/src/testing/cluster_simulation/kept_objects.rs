@@ -19,7 +19,7 @@ const NAMESPACE: &str = "kept";
 impl ClusterSimulation {
     pub(super) fn change_random_owner(&mut self) {
         let name = format!("o{}", self.fixture.sim.revision);
-        match self.rng.random_range(0..3) {
+        match self.rng.random_range(0..4) {
             0 => {
                 let (first_owner, second_owner) =
                     (self.add_owner(&format!("{name}-a")), self.add_owner(&name));
@@ -34,6 +34,13 @@ impl ClusterSimulation {
                 let owner = self.add_owner(&name);
                 self.add_kept::<Endpoints>(json!({"metadata": owned_metadata(&name, &owner)}));
                 self.delete_owner(&owner, DeletionPropagation::Orphan);
+            }
+            2 => {
+                let owners = [self.add_owner(&format!("{name}-a")), self.add_owner(&name)];
+                let mut metadata = owned_metadata(&name, &owners[0]);
+                metadata["ownerReferences"] = json!(owners.each_ref().map(owner_reference));
+                self.add_kept::<Endpoints>(json!({"metadata": metadata}));
+                self.delete_owner(&owners[0], DeletionPropagation::Foreground);
             }
             _ => self.create_pod_after_its_owner(&name),
         }
