@@ -17,7 +17,7 @@ use kube_core::{
     params::{DeleteParams, Patch, Preconditions},
 };
 use resources::Disruption;
-use resources::rules::storage::SELECTED_NODE_ANNOTATION;
+use resources::rules::storage::{BOUND_BY_CONTROLLER_ANNOTATION, SELECTED_NODE_ANNOTATION};
 use serde_json::json;
 
 use crate::cache::volumes::is_claim_bound;
@@ -52,8 +52,8 @@ pub(crate) async fn reserve_volumes(
         let (meta, volume) = (&claim.metadata, &volume.metadata);
         let reference = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": meta.namespace,
             "name": meta.name, "uid": meta.uid});
-        let patch = json!({"metadata": {"uid": volume.uid, "resourceVersion": volume.resource_version},
-            "spec": {"claimRef": reference}});
+        let patch = json!({"metadata": {"uid": volume.uid, "resourceVersion": volume.resource_version,
+            "annotations": {BOUND_BY_CONTROLLER_ANNOTATION: "yes"}}, "spec": {"claimRef": reference}});
         let name = volume.name.as_deref().unwrap_or_default();
         api.patch(name, &Patch::Merge(&patch)).await?;
     }

@@ -1,6 +1,8 @@
 //! Creates the default StorageClass.
 
-use resources::rules::storage::{LEGACY_PROVISIONER, LOCAL_PATH_CLASS, LOCAL_PATH_PROVISIONER};
+use resources::rules::storage::{
+    DEFAULT_CLASS_ANNOTATION, LEGACY_PROVISIONER, LOCAL_PATH_CLASS, LOCAL_PATH_PROVISIONER,
+};
 use serde_json::{Value, json};
 
 use super::{ApiBootstrapError, ensure_object, update_object};
@@ -9,7 +11,6 @@ use crate::verbs::ResourceVerbs;
 
 const STORAGE_GROUP: &str = "storage.k8s.io";
 const STORAGE_CLASSES: &str = "storageclasses";
-const IS_DEFAULT_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// Creates the StorageClass `local-path` if it is missing. It is the default class unless another class is
 /// already the default.
@@ -19,13 +20,13 @@ const IS_DEFAULT_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class
 pub(super) async fn ensure_storage_class(verbs: &ResourceVerbs) -> Result<(), ApiBootstrapError> {
     let classes = verbs.storage().list_objects(STORAGE_GROUP, STORAGE_CLASSES, "");
     let has_default =
-        classes.iter().any(|class| class["metadata"]["annotations"][IS_DEFAULT_ANNOTATION] == "true");
+        classes.iter().any(|class| class["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true");
     let lacks_expansion =
         |class: &Value| class["provisioner"] == LEGACY_PROVISIONER && class["allowVolumeExpansion"].is_null();
     if classes.iter().any(|class| object_name(class) == LOCAL_PATH_CLASS && lacks_expansion(class)) {
         return allow_volume_expansion(verbs).await;
     }
-    let metadata = json!({"name": LOCAL_PATH_CLASS, "annotations": {(IS_DEFAULT_ANNOTATION): (!has_default).to_string()}});
+    let metadata = json!({"name": LOCAL_PATH_CLASS, "annotations": {(DEFAULT_CLASS_ANNOTATION): (!has_default).to_string()}});
     let class = json!({"metadata": metadata, "provisioner": LOCAL_PATH_PROVISIONER, "reclaimPolicy": "Delete",
         "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true});
     ensure_object(verbs, STORAGE_GROUP, STORAGE_CLASSES, None, class).await

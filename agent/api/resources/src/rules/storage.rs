@@ -28,6 +28,9 @@ pub const LOCAL_VOLUMES_DIR: &str = "/var/lib/bramble/volumes";
 /// The annotation of a claim with the node that the scheduler chose for the first pod that uses it.
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+/// Marks a `claimRef` or a `volumeName` that the cluster has set, and not a user.
+pub const BOUND_BY_CONTROLLER_ANNOTATION: &str = "pv.kubernetes.io/bound-by-controller";
+pub const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// A number that grows whenever a local volume changes its node.
 pub const EPOCH_ANNOTATION: &str = "bramble.io/epoch";
 
@@ -77,6 +80,12 @@ pub fn is_local_provisioner(name: &str) -> bool {
     [LOCAL_PATH_PROVISIONER, LEGACY_PROVISIONER].contains(&name)
 }
 
+/// Whether a volume is a directory that this cluster provisioned.
+pub fn is_local_path(volume: &PersistentVolume) -> bool {
+    let provisioner = volume.metadata.annotations.as_ref().and_then(|map| map.get(PROVISIONED_BY_ANNOTATION));
+    provisioner.is_some_and(|provisioner| is_local_provisioner(provisioner))
+}
+
 /// Whether a claim of this class gets its volume only after the first pod that uses it was scheduled.
 pub fn waits_for_first_consumer(class: Option<&StorageClass>) -> bool {
     let mode = class.and_then(|class| class.volume_binding_mode.as_deref());
@@ -94,25 +103,36 @@ pub fn is_volume_reserved_for(volume: &PersistentVolume, claim: &PersistentVolum
     })
 }
 
+/// Whether a volume is reserved for a claim and has the size and modes that the claim requests. A reservation overrides
+/// the claim's class and selector. A `local-path` volume can grow, so recovered data also reaches a larger claim.
+pub fn reserved_volume_satisfies_claim(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    is_volume_reserved_for(volume, claim) && (is_local_path(volume) || can_serve_claim(volume, claim))
+}
+
 /// Whether a volume is free and has the class, modes, size and labels that a claim requests. The volume's
 /// node affinity is not checked.
 pub fn volume_satisfies_claim(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return false };
+    volume_spec.claim_ref.is_none()
+        && volume_spec.storage_class_name.as_deref().unwrap_or_default() == storage_class_name(claim)
+        && can_serve_claim(volume, claim)
+        && claim_spec.selector.as_ref().is_none_or(|selector| {
+            let labels = json!(volume.metadata.labels);
+            Selector::from_label_selector(&json!(selector)).is_ok_and(|s| s.matches(Some(&labels)))
+        })
+}
+
+fn can_serve_claim(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return false };
     let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
     let volume_mode_or_default =
         |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
-    volume_spec.claim_ref.is_none()
-        && volume.metadata.deletion_timestamp.is_none()
-        && volume_spec.storage_class_name.as_deref().unwrap_or_default() == storage_class_name(claim)
+    volume.metadata.deletion_timestamp.is_none()
         && volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
             == claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
         && claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode))
         && volume_mode_or_default(&volume_spec.volume_mode) == volume_mode_or_default(&claim_spec.volume_mode)
         && storage_bytes(volume_spec.capacity.as_ref()) >= requested_storage_bytes(claim)
-        && claim_spec.selector.as_ref().is_none_or(|selector| {
-            let labels = json!(volume.metadata.labels);
-            Selector::from_label_selector(&json!(selector)).is_ok_and(|s| s.matches(Some(&labels)))
-        })
 }
 
 pub fn requested_storage_bytes(claim: &PersistentVolumeClaim) -> i64 {

@@ -41,7 +41,7 @@ pub(crate) static ATTACH_DETACH_CONTROLLER: Controller = Controller {
     kind: None,
     owns: &[],
     watches: &[
-        &Watch::<PersistentVolume>(|change| keys_of(change.versions())),
+        &Watch::<PersistentVolume>(|change| keys_of([change.object])),
         &Watch::<CSIDriver>(|change| keys_of(change.cluster.persistent_volumes.all())),
         &Watch::<PersistentVolumeClaim>(|change| keys_of(volume_of_claim(change.object, change.cluster))),
         &Watch::<VolumeAttachment>(|change| keys_of(volume_of_attachment(change.object, change.cluster))),
@@ -75,7 +75,7 @@ fn volume_of_attachment<'a>(
 fn volumes_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
     let (namespace, cluster) =
         (change.object.metadata.namespace.as_deref().unwrap_or_default(), change.cluster);
-    let claims = change.versions().flat_map(pod_claim_names);
+    let claims = pod_claim_names(change.object);
     keys_of(
         claims.filter_map(|name| {
             volume_of_claim(cluster.persistent_volume_claims.get(namespace, name)?, cluster)
@@ -87,12 +87,12 @@ fn volumes_of_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
     let (cluster, node) = (change.cluster, change.object.metadata.name.as_ref());
     let attachments =
         cluster.volume_attachments.all().filter(|attachment| Some(&attachment.spec.node_name) == node);
-    let mut keys = match change.old {
+    let mut keys = match change.other_version {
         Some(_) => keys_of(attachments.filter_map(|attachment| volume_of_attachment(attachment, cluster))),
         // Pods may already be bound to a new node, so any volume may need an attachment to it.
         None => keys_of(cluster.persistent_volumes.all()),
     };
-    keys.extend(change.versions().flat_map(attached_volumes).map(|volume| ObjectName::new("", &volume.name)));
+    keys.extend(attached_volumes(change.object).iter().map(|volume| ObjectName::new("", &volume.name)));
     keys
 }
 

@@ -26,12 +26,11 @@ pub(crate) static EPHEMERAL_VOLUME_CONTROLLER: Controller = Controller {
 };
 
 fn pods_with_ephemeral_volumes(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    names_of(change.versions().filter(|p| generic_ephemeral_volumes(p).next().is_some()))
+    names_of(Some(change.object).filter(|p| generic_ephemeral_volumes(p).next().is_some()))
 }
 
 fn pod_of_claim(change: &ObjectChange<'_, PersistentVolumeClaim>) -> Vec<ObjectName> {
-    let owner = |claim: &PersistentVolumeClaim| ObjectName::of_managing_controller(&claim.metadata, "Pod");
-    change.versions().filter_map(owner).collect()
+    Vec::from_iter(ObjectName::of_managing_controller(&change.object.metadata, "Pod"))
 }
 
 fn generic_ephemeral_volumes(p: &Pod) -> impl Iterator<Item = &Volume> {

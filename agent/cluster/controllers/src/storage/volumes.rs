@@ -19,6 +19,7 @@ mod protection;
 mod transfer_requests;
 mod transfers;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -32,10 +33,12 @@ use k8s_openapi::{
     api::storage::v1::StorageClass,
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
+use kube_core::ResourceExt;
 use resources::rules::storage::{
-    LOCAL_PATH_PROVISIONER, SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_provisioner,
-    is_locally_provisioned, is_volume_reserved_for, requested_storage_bytes, selected_node, storage_bytes,
-    storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
+    BOUND_BY_CONTROLLER_ANNOTATION, DEFAULT_CLASS_ANNOTATION, LOCAL_PATH_PROVISIONER,
+    SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_path, is_locally_provisioned,
+    is_volume_reserved_for, requested_storage_bytes, reserved_volume_satisfies_claim, selected_node,
+    storage_bytes, storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
 };
 use serde_json::json;
 use volume_rules::{CLAIM_DELETED_REASON, HOSTNAME_LABEL, PROVISIONED_BY_ANNOTATION};
@@ -93,13 +96,15 @@ fn claims_of_deleted_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
     names_of(claims.filter(|claim| selected_node(claim) == node && bound_volume_name(claim).is_none()))
 }
 
-/// Returns the volume of a claim, or all volumes if the claim was deleted: a volume may refer to a claim that
-/// does not refer to the volume.
+/// Returns the volumes that refer to a claim. The claim need not refer to them.
 fn volumes_of_claim(change: &ObjectChange<'_, PersistentVolumeClaim>) -> Vec<ObjectName> {
-    if change.is_deleted {
-        return names_of(change.cluster.persistent_volumes.all());
-    }
-    change.versions().filter_map(bound_volume_name).map(|volume| ObjectName::new("", volume)).collect()
+    names_of(
+        change
+            .cluster
+            .persistent_volumes
+            .all()
+            .filter(|volume| is_volume_reserved_for(volume, change.object)),
+    )
 }
 
 fn reconcile_claim(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
@@ -107,7 +112,11 @@ fn reconcile_claim(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
         return ReconcileOutcome::default();
     };
     if claim.metadata.deletion_timestamp.is_some() {
-        return pending_deletion::reconcile_deleted_claim(claim, cx);
+        let mut outcome = pending_deletion::reconcile_deleted_claim(claim, cx);
+        if outcome.writes.is_empty() {
+            outcome.writes.extend(rebind_deleted_claim(claim, cx));
+        }
+        return outcome;
     }
     let writes = if let Some(write) = add_finalizer(claim, PVC_PROTECTION_FINALIZER) {
         vec![write]
@@ -122,10 +131,38 @@ fn reconcile_claim(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
             ApiWrite::confirm_cached(cx.cluster, Node::KIND, "", node),
             patch_unless_changed(claim, metadata, json!({})),
         ]
+    } else if let Some(class) = find_late_default_class(claim, cx) {
+        vec![patch_unless_changed(claim, json!({}), json!({"storageClassName": class.metadata.name}))]
     } else {
         provision_volume(claim, cx).into_iter().collect()
     };
     ReconcileOutcome::new(writes)
+}
+
+/// Keeps other claims from a volume that lost its `claimRef` while a pod uses it. With the policy Delete, the volume stays
+/// free, because the binding would erase the data that its user wants to rescue.
+fn rebind_deleted_claim(claim: &PersistentVolumeClaim, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
+    let volume = cx.cluster.persistent_volumes.get("", bound_volume_name(claim)?)?;
+    bind_claim(claim, volume).filter(|_| is_free(volume) && !has_delete_policy(volume))
+}
+
+/// Returns the newest default class for a claim that was created while there was none. An empty class name requests no
+/// class.
+fn find_late_default_class<'a>(
+    claim: &PersistentVolumeClaim,
+    cx: &ReconcileContext<'a>,
+) -> Option<&'a StorageClass> {
+    if claim.spec.as_ref()?.storage_class_name.is_some() {
+        return None;
+    }
+    let is_default = |class: &&StorageClass| {
+        class.annotations().get(DEFAULT_CLASS_ANNOTATION).is_some_and(|value| value == "true")
+    };
+    cx.cluster
+        .storage_classes
+        .all()
+        .filter(is_default)
+        .min_by_key(|class| Reverse(class.creation_timestamp()))
 }
 
 /// Returns the node on which a local volume was to be created, if this node no longer exists.
@@ -134,14 +171,14 @@ fn removed_selected_node<'a>(claim: &'a PersistentVolumeClaim, cx: &ReconcileCon
     selected_node(claim).filter(|node| is_local && cx.cluster.nodes.get("", node).is_none())
 }
 
-/// Returns the volume that is reserved for the claim. Otherwise returns the smallest free volume that
-/// satisfies the claim, unless the scheduler has to choose it.
+/// Returns the volume that is reserved for the claim. Otherwise returns a free volume that satisfies the claim,
+/// unless the scheduler has to choose it. Volumes with more access modes or more space are left for claims that need them.
 fn find_volume_for_claim<'a>(
     claim: &PersistentVolumeClaim,
     cx: &ReconcileContext<'a>,
 ) -> Option<&'a PersistentVolume> {
     let reserved_volume =
-        cx.cluster.persistent_volumes.all().find(|volume| is_volume_reserved_for(volume, claim));
+        cx.cluster.persistent_volumes.all().find(|volume| reserved_volume_satisfies_claim(volume, claim));
     if reserved_volume.is_some()
         || waits_for_first_consumer(cx.cluster.storage_classes.get("", storage_class_name(claim)))
     {
@@ -149,7 +186,21 @@ fn find_volume_for_claim<'a>(
     }
     let free_volumes =
         cx.cluster.persistent_volumes.all().filter(|volume| volume_satisfies_claim(volume, claim));
-    free_volumes.min_by_key(|volume| (volume_capacity(volume), volume.metadata.name.clone()))
+    free_volumes.min_by_key(|volume| {
+        let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
+        (modes.map_or(0, Vec::len), volume_capacity(volume))
+    })
+}
+
+fn is_free(volume: &PersistentVolume) -> bool {
+    claim_reference(volume).is_none() && volume.metadata.deletion_timestamp.is_none()
+}
+
+fn has_delete_policy(volume: &PersistentVolume) -> bool {
+    volume
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"))
 }
 
 fn claim_reference(volume: &PersistentVolume) -> Option<&ObjectReference> {
@@ -166,15 +217,32 @@ fn bind_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Optio
     if claim_reference(volume).and_then(|reference| reference.uid.as_ref()) != meta.uid.as_ref() {
         let reference = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": meta.namespace,
             "name": meta.name, "uid": meta.uid});
-        return Some(patch_unless_changed(volume, json!({}), json!({"claimRef": reference})));
+        let metadata = match claim_reference(volume) {
+            Some(_) => json!({}),
+            None => json!({"annotations": {BOUND_BY_CONTROLLER_ANNOTATION: "yes"}}),
+        };
+        return Some(patch_unless_changed(volume, metadata, json!({"claimRef": reference})));
     }
     let is_completed =
         meta.annotations.as_ref().is_some_and(|map| map.contains_key(BIND_COMPLETED_ANNOTATION));
     if is_completed && bound_volume_name(claim) == volume.metadata.name.as_deref() {
         return None;
     }
-    let metadata = json!({"annotations": {BIND_COMPLETED_ANNOTATION: "yes"}});
+    let mut metadata = json!({"annotations": {BIND_COMPLETED_ANNOTATION: "yes"}});
+    if bound_volume_name(claim).is_none() {
+        metadata["annotations"][BOUND_BY_CONTROLLER_ANNOTATION] = json!("yes");
+    }
     Some(patch_unless_changed(claim, metadata, json!({"volumeName": volume.metadata.name})))
+}
+
+/// Frees a volume whose claim has got another volume. A user's reservation stays for the next claim of that name.
+fn unbind_volume(volume: &PersistentVolume) -> ApiWrite {
+    if volume.annotations().contains_key(BOUND_BY_CONTROLLER_ANNOTATION) {
+        let metadata = json!({"annotations": {BOUND_BY_CONTROLLER_ANNOTATION: null}});
+        patch_unless_changed(volume, metadata, json!({"claimRef": null}))
+    } else {
+        patch_unless_changed(volume, json!({}), json!({"claimRef": {"uid": null}}))
+    }
 }
 
 /// Patches an object, unless it has changed since it was read.
@@ -202,7 +270,7 @@ fn sync_bound_claim(
     let was_bound = old_status.phase.as_deref() == Some("Bound");
     let mut writes = Vec::new();
     let status = match cx.cluster.persistent_volumes.get("", volume_name) {
-        Some(volume) if claim_reference(volume).is_none() || is_volume_reserved_for(volume, claim) => {
+        Some(volume) if is_free(volume) || is_volume_reserved_for(volume, claim) => {
             if let Some(write) = bind_claim(claim, volume) {
                 return vec![write];
             }
@@ -228,25 +296,28 @@ fn sync_bound_claim(
                 ..old_status.clone()
             }
         }
-        None if was_bound => {
+        volume if was_bound => {
             writes.push(ApiWrite::confirm_cached(cx.cluster, PersistentVolume::KIND, "", volume_name));
-            PersistentVolumeClaimStatus { phase: Some("Lost".to_owned()), ..old_status.clone() }
+            let (reason, message) = match volume.and_then(claim_reference) {
+                Some(_) => ("ClaimMisbound", format!("Volume {volume_name} belongs to another claim")),
+                None => ("ClaimLost", format!("Volume {volume_name} was deleted")),
+            };
+            writes.push(ApiWrite::RecordEvent(ApiEvent::warning(COMPONENT, claim, reason, message)));
+            PersistentVolumeClaimStatus {
+                phase: Some("Lost".to_owned()),
+                capacity: None,
+                access_modes: None,
+                current_volume_attributes_class_name: None,
+                ..old_status.clone()
+            }
         }
-        // The volume belongs to a different claim, or the claim has never been bound.
+        // The claim waits until its volume exists and is free.
         _ => return writes,
     };
     if status != old_status {
         writes.push(ApiWrite::update_status(PersistentVolumeClaim { status: Some(status), ..claim.clone() }));
     }
     writes
-}
-
-/// Whether a volume is a directory that this cluster provisioned.
-fn is_local_path(volume: &PersistentVolume) -> bool {
-    let annotations = volume.metadata.annotations.as_ref();
-    annotations
-        .and_then(|annotations| annotations.get(PROVISIONED_BY_ANNOTATION))
-        .is_some_and(|provisioner| is_local_provisioner(provisioner))
 }
 
 /// Expands a volume whose claim requests more than before. A directory's node raises its limit, if it has one,
@@ -424,7 +495,17 @@ fn reconcile_volume(name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutco
                 .get(namespace, reference.name.as_deref().unwrap_or_default());
             match claim.filter(|claim| claim.metadata.uid == reference.uid) {
                 Some(claim) if bound_volume_name(claim) == Some(name) => ("Bound", None),
-                Some(_) => ("Available", None),
+                Some(claim) if bound_volume_name(claim).is_none() || is_local_path(volume) => {
+                    ("Available", None)
+                }
+                // The claim got another volume while a provisioner created this one. The provisioner deletes it again.
+                Some(_)
+                    if has_delete_policy(volume)
+                        && volume.annotations().contains_key(PROVISIONED_BY_ANNOTATION) =>
+                {
+                    ("Released", None)
+                }
+                Some(_) => return ReconcileOutcome::new(vec![unbind_volume(volume)]),
                 // The claim was deleted. A volume that was restored from a backup never had its claim in this
                 // cluster, and keeps its data.
                 None if matches!(old_status.phase.as_deref(), Some("Bound" | "Available")) => {
@@ -479,9 +560,7 @@ fn reclaim(
     claim: &ObjectReference,
     cx: &ReconcileContext<'_>,
 ) -> Option<Vec<ApiWrite>> {
-    let is_delete_policy =
-        volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
-    if !is_local_path(volume) || !is_delete_policy {
+    if !is_local_path(volume) || !has_delete_policy(volume) {
         return None;
     }
     // Ask the API itself, not the cache, whether the claim is gone: this deletes a user's data.

@@ -15,8 +15,8 @@ use k8s_openapi::api::{
 };
 use resources::rules::storage::{
     ClaimNotOwnedByPod, bound_volume_name, check_claim_belongs_to_pod, is_volume_reserved_for,
-    pod_claim_names, requested_storage_bytes, selected_node, storage_bytes, storage_class_name,
-    volume_satisfies_claim, waits_for_first_consumer,
+    pod_claim_names, requested_storage_bytes, reserved_volume_satisfies_claim, selected_node, storage_bytes,
+    storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
 };
 
 use crate::cache::objects::{NamespacedName, ObjectCache};
@@ -206,7 +206,9 @@ impl VolumeCache {
                 return Err(PodVolumesError::UnboundImmediateClaims);
             };
             // The volume controller will soon write this volume into the claim.
-            if let Some(volume) = self.volumes.all().into_iter().find(|v| is_volume_reserved_for(v, &claim)) {
+            if let Some(volume) =
+                self.volumes.all().into_iter().find(|v| reserved_volume_satisfies_claim(v, &claim))
+            {
                 pod_volumes.bound_volumes.push(volume);
                 continue;
             }

@@ -48,9 +48,10 @@ fn volumes_of_class(change: &ObjectChange<'_, StorageClass>) -> Vec<ObjectName> 
 }
 
 fn volumes_affected_by_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
-    let is_unchanged =
-        |old: &Node| is_node_ready(old) == is_node_ready(change.object) && old.spec == change.object.spec;
-    if change.old.is_some_and(is_unchanged) {
+    let is_unchanged = |other: &Node| {
+        is_node_ready(other) == is_node_ready(change.object) && other.spec == change.object.spec
+    };
+    if change.other_version.is_some_and(is_unchanged) {
         return Vec::new();
     }
     names_of(change.cluster.persistent_volumes.all().filter(|volume| is_local_path(volume)))
@@ -64,7 +65,7 @@ fn volumes_in_transfer(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
 
 /// The first volume of a transfer waits for the others, and they wait for its end.
 fn volumes_of_same_transfer(change: &ObjectChange<'_, PersistentVolume>) -> Vec<ObjectName> {
-    let transfers = change.versions().filter_map(|volume| LocalVolume::parse(volume)?.transfer);
+    let transfers = LocalVolume::parse(change.object).and_then(|volume| volume.transfer).into_iter();
     transfers.flat_map(|transfer| transfer.volume_names()).map(|name| ObjectName::new("", &name)).collect()
 }
 

@@ -16,7 +16,7 @@ use scheduler::{CLAIM_DELETION_ANNOTATION, CLAIM_DELETION_POSTPONED};
 use serde_json::json;
 use volume_rules::{LocalVolume, is_ephemeral_claim};
 
-use super::protection::unprotect_claim;
+use super::protection::{protecting_pods, unprotect_claim};
 use super::{claim_reference, patch_unless_changed};
 use crate::framework::controller::{ObjectChange, ObjectName, names_of};
 use crate::framework::reconcile::ReconcileContext;
@@ -45,7 +45,7 @@ enum ClaimUse {
 
 pub(super) fn deleted_claims_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
     let namespace = change.object.metadata.namespace.as_deref().unwrap_or_default();
-    let names = change.versions().flat_map(pod_claim_names);
+    let names = pod_claim_names(change.object);
     let claims = names.filter_map(|name| change.cluster.persistent_volume_claims.get(namespace, name));
     names_of(claims.filter(|claim| claim.metadata.deletion_timestamp.is_some()))
 }
@@ -84,19 +84,22 @@ pub(super) fn reconcile_deleted_claim(
         _ if is_volume_kept => Some(CONFIRMED),
         _ => Some(CLAIM_DELETION_POSTPONED),
     };
-    let is_pending = claim_use == ClaimUse::Running || state == Some(CLAIM_DELETION_POSTPONED);
+    let is_in_use = claim_use == ClaimUse::Running
+        || (state.is_none()
+            && protecting_pods(claim, cx.cluster).any(|p| p.metadata.deletion_timestamp.is_none()));
+    let is_pending = is_in_use || state == Some(CLAIM_DELETION_POSTPONED);
     let mut outcome = ReconcileOutcome::default();
     if state != old_state {
         let metadata = json!({"annotations": {CLAIM_DELETION_ANNOTATION: state}});
         outcome.writes.push(patch_unless_changed(claim, metadata, json!({})));
     } else if !is_pending {
         outcome.writes = unprotect_claim(claim, cx.cluster);
-    } else if state.is_none() {
+    } else if state.is_none() && claim_use == ClaimUse::Running {
         outcome.requeue_within(FORGOTTEN_AFTER.saturating_sub(age));
     }
     outcome.fault = volume
         .filter(|_| is_pending)
-        .map(|volume| Box::new(describe_pending_deletion(claim, volume, claim_use, cx)));
+        .map(|volume| Box::new(describe_pending_deletion(claim, volume, is_in_use, cx)));
     outcome
 }
 
@@ -151,12 +154,12 @@ fn has_just_completed_job(p: &Pod, cx: &ReconcileContext<'_>) -> bool {
 fn describe_pending_deletion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    claim_use: ClaimUse,
+    is_in_use: bool,
     cx: &ReconcileContext<'_>,
 ) -> ObjectFault {
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
     let fault = ObjectFault::new(ProblemKind::DeletionPending, "PersistentVolumeClaim", &namespace, &name);
-    let (reason, completion) = if claim_use == ClaimUse::Running {
+    let (reason, completion) = if is_in_use {
         ("a pod still uses it", "only delete the pods".to_owned())
     } else {
         let annotate = fault.kubectl_command("annotate", "pvc");
@@ -171,12 +174,8 @@ fn describe_pending_deletion(
         let patch = json!({"spec": {"claimRef": {"uid": null}}});
         let reserve = RemedyCommand::new("kubectl patch pv").arg(volume.name_any()).arg("-p").arg(patch);
         let mut rescue = Remedy::new().run("To keep the data, first reserve the volume", reserve);
-        if claim_use == ClaimUse::Running {
-            let pods = cx
-                .cluster
-                .pods
-                .in_namespace(&namespace)
-                .filter(|p| !pod::is_pod_finished(p) && pod_claim_names(p).any(|used| used == name));
+        if is_in_use {
+            let pods = protecting_pods(claim, cx.cluster);
             let delete = pods.fold(RemedyCommand::kubectl(&namespace, "delete pod"), |command, p| {
                 command.arg(p.name_any())
             });
@@ -197,7 +196,7 @@ mod tests {
     use k8s_openapi::api::core::v1::Node;
     use serde_json::Value;
 
-    use super::super::tests::{add_claim, settle_volumes};
+    use super::super::tests::{add_claim, remove_pod, settle_volumes};
     use super::*;
     use crate::testing::SimulatedApi;
 
@@ -232,6 +231,10 @@ mod tests {
         sim.edit::<Pod>("d", name, stop);
         settle_volumes(sim);
         sim.edit::<Pod>("d", name, |pod| pod["status"]["phase"] = json!("Failed"));
+        settle_volumes(sim);
+        if sim.get::<Pod>("d", name).unwrap().metadata.deletion_timestamp.is_some() {
+            remove_pod(sim, name);
+        }
         settled_phase(sim)
     }
 
@@ -271,8 +274,12 @@ mod tests {
 
     #[test]
     fn unexplained_end_of_a_pod_completes_only_a_recent_deletion() {
-        assert_eq!(end_pod(&mut cluster_with_deleted_claim(JUST_NOW), "p", |_| {}), "Released");
-        assert_eq!(end_pod(&mut cluster_with_deleted_claim(LONG_AGO), "p", |_| {}), "Bound");
+        for (deleted_at, phase) in [(JUST_NOW, "Released"), (LONG_AGO, "Bound")] {
+            let sim = &mut cluster_with_deleted_claim(deleted_at);
+            assert_eq!(end_pod(sim, "p", |_| {}), "Bound");
+            remove_pod(sim, "p");
+            assert_eq!(settled_phase(sim), phase);
+        }
         let sim = &mut cluster_with_deleted_claim(LONG_AGO);
         sim.edit::<Node>("", "n1", |node| node["status"] = json!({}));
         assert_eq!(end_pod(sim, "p", delete), "Bound");

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use api_client::{ApiClient, ResourceApi};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use kube_core::ResourceExt;
 use resources::rules::storage::pod_claim_names;
+use scheduler::CLAIM_DELETION_ANNOTATION;
 use serde_json::json;
+use volume_rules::is_ephemeral_claim;
 
 use super::claim_reference;
 use crate::cache::cluster_state::ClusterState;
@@ -43,10 +46,9 @@ fn set_finalizers<K: TypedKind>(object: &K, finalizers: &[String]) -> ApiWrite {
 
 /// Completes the deletion of a claim if no pod uses it.
 pub(super) fn unprotect_claim(claim: &PersistentVolumeClaim, cluster: &ClusterState) -> Vec<ApiWrite> {
-    let target = TargetObject::from_object(claim);
-    let is_in_use = cluster.pods.in_namespace(&target.namespace).any(|p| uses_claim(p, &target.name));
+    let is_in_use = protecting_pods(claim, cluster).next().is_some();
     match remove_finalizer(claim, PVC_PROTECTION_FINALIZER).filter(|_| !is_in_use) {
-        Some(write) => vec![ApiWrite::Perform(Arc::new(RequireClaimUnused(target))), write],
+        Some(write) => vec![ApiWrite::Perform(Arc::new(RequireClaimUnused(claim.clone()))), write],
         None => Vec::new(),
     }
 }
@@ -64,16 +66,33 @@ pub(super) fn confirm_claim(volume: &PersistentVolume, cluster: &ClusterState) -
     Some(ApiWrite::confirm_cached(cluster, PersistentVolumeClaim::KIND, namespace, name))
 }
 
+/// Returns the pods that keep a deleted claim.
+pub(super) fn protecting_pods<'a>(
+    claim: &'a PersistentVolumeClaim,
+    cluster: &'a ClusterState,
+) -> impl Iterator<Item = &'a Pod> {
+    let pods = cluster.pods.in_namespace(claim.metadata.namespace.as_deref().unwrap_or_default());
+    pods.filter(move |p| protects_claim(p, claim))
+}
+
 /// A pod without a node does not use the claim yet, but waits for it.
-fn uses_claim(p: &Pod, claim: &str) -> bool {
-    !pod::is_pod_finished(p)
+fn protects_claim(p: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let has_released_claim = if is_ephemeral_claim(claim) {
+        // In a foreground deletion, the pod waits for its ephemeral claims.
+        p.metadata.deletion_timestamp.is_some()
+            && (pod::is_pod_finished(p) || p.metadata.deletion_grace_period_seconds == Some(0))
+    } else {
+        // A deletion with the annotation needs the user's confirmation, which evicted pods must not override.
+        pod::is_pod_finished(p) && claim.annotations().contains_key(CLAIM_DELETION_ANNOTATION)
+    };
+    !has_released_claim
         && pod::assigned_node(p).is_some()
-        && pod_claim_names(p).any(|name| name == claim)
+        && pod_claim_names(p).any(|name| Some(name) == claim.metadata.name.as_deref())
 }
 
 /// Fails if the API has a pod that uses the claim, so that the writes that follow are skipped.
 #[derive(Debug)]
-struct RequireClaimUnused(TargetObject);
+struct RequireClaimUnused(PersistentVolumeClaim);
 
 impl ReconcileAction for RequireClaimUnused {
     fn perform<'a>(
@@ -81,14 +100,18 @@ impl ReconcileAction for RequireClaimUnused {
         client: &'a ApiClient,
     ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
         Box::pin(async move {
-            let pods = ResourceApi::<Pod>::namespaced(client.clone(), &self.0.namespace);
+            let pods =
+                ResourceApi::<Pod>::namespaced(client.clone(), &self.0.namespace().unwrap_or_default());
             let is_user = |p: &mut Pod| {
                 // This adds the claims of ephemeral volumes.
                 resources::trim_pod_for_cache(p);
-                uses_claim(p, &self.0.name)
+                protects_claim(p, &self.0)
             };
             if any_object(&pods, is_user).await.map_err(ApiWriteError::Api)? {
-                return Err(ApiWriteError::OutdatedCache(format!("a pod with the claim {}", self.0.name)));
+                return Err(ApiWriteError::OutdatedCache(format!(
+                    "a pod with the claim {}",
+                    self.0.name_any()
+                )));
             }
             Ok(None)
         })
@@ -100,7 +123,7 @@ impl ReconcileAction for RequireClaimUnused {
         api: &crate::testing::SimulatedApi,
     ) -> Result<Option<ApiWrite>, crate::testing::ApiStatusError> {
         let is_user =
-            |p: &Pod| p.metadata.namespace.as_ref() == Some(&self.0.namespace) && uses_claim(p, &self.0.name);
+            |p: &Pod| p.metadata.namespace == self.0.metadata.namespace && protects_claim(p, &self.0);
         if api.all::<Pod>().iter().any(is_user) { Err((409, "InUse")) } else { Ok(None) }
     }
 }

@@ -1,3 +1,5 @@
+mod binding;
+
 use std::borrow::Cow;
 
 use api_client::ApiEvent;
@@ -63,6 +65,10 @@ pub(super) fn add_claim(sim: &mut SimulatedApi, name: &str, class: &str, size: &
         "storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}}));
 }
 
+pub(super) fn remove_pod(sim: &mut SimulatedApi, name: &str) {
+    sim.remove(&(Pod::KIND, "d".to_owned(), name.to_owned()));
+}
+
 /// Returns the reasons of the events that one reconcile of a claim records.
 fn recorded_event_reasons(sim: &SimulatedApi, name: &str) -> Vec<&'static str> {
     let now = Instant::now();
@@ -121,6 +127,8 @@ fn local_volume_is_created_for_first_pod_and_deleted_with_claim() {
         "{uid} is in use"
     );
     sim.edit::<Pod>("d", "p", |pod| pod["status"]["phase"] = json!("Succeeded"));
+    assert!(settle_volumes(&mut sim).is_empty(), "a finished pod protects its claim");
+    remove_pod(&mut sim, "p");
     assert_eq!(settle_volumes(&mut sim), [format!("n1 {name}")]);
     assert!(sim.all::<PersistentVolume>().is_empty() && sim.all::<PersistentVolumeClaim>().is_empty());
 }
