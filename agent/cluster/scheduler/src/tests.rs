@@ -216,6 +216,19 @@ fn unschedulable_pods_are_tried_again_after_a_change_or_a_failed_binding() {
 }
 
 #[test]
+fn unschedulable_pod_is_tried_again_when_the_labels_of_a_running_pod_change() {
+    let mut cluster = synced_cache(vec![build_node("a", &json!({}))]);
+    let affinity = json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+        {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"role": "primary"}}}]}}}});
+    cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("p", &affinity))));
+    for (role, scheduled_count) in [("standby", 0), ("primary", 1)] {
+        let running_pod = json!({"metadata": {"labels": {"role": role}}, "spec": {"nodeName": "a"}});
+        cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("x", &running_pod))));
+        assert_eq!(schedule_all(&mut cluster, 1).len(), scheduled_count);
+    }
+}
+
+#[test]
 fn pods_avoid_architectures_for_which_their_image_has_no_variant() {
     let arch = |name: &str, arch: &str| {
         build_node(name, &json!({"metadata": {"labels": {"kubernetes.io/arch": arch}}}))

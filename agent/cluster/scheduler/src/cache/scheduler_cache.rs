@@ -173,13 +173,15 @@ impl SchedulerCache {
         let old_pod = self.pods.insert(key.clone(), pod);
         self.invalidate_node_of_pod(&key);
         let pod = &self.pods[&key];
-        let is_new_on_node_or_resized = is_bound
+        let has_changed_on_node = is_bound
             && old_pod.is_none_or(|old| {
-                assigned_node(&old).is_none() || reserved_requests(&old) != reserved_requests(pod)
+                assigned_node(&old) != assigned_node(pod)
+                    || old.metadata.labels != pod.metadata.labels
+                    || old.metadata.deletion_timestamp != pod.metadata.deletion_timestamp
+                    || reserved_requests(&old) != reserved_requests(pod)
             });
-        if is_pod_finished(pod) || is_new_on_node_or_resized {
-            // A finished or resized pod can have released resources, or affinity rules of other pods can now match
-            // the bound pod.
+        if is_pod_finished(pod) || is_replaced || has_changed_on_node {
+            // The pod can have released resources, or the affinity and spread rules of other pods count it differently.
             self.move_all_to_active();
         }
         let pod = &self.pods[&key];

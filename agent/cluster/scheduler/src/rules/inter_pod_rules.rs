@@ -32,11 +32,6 @@ pub(crate) struct InterPodRules<'a> {
 impl<'a> InterPodRules<'a> {
     pub(crate) fn new(pod: &'a Pod, snapshot: &ClusterSnapshot) -> Self {
         let (nodes, namespaces) = (&snapshot.nodes, &snapshot.namespace_labels);
-        let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref());
-        let affinity_terms = affinity.and_then(|a| {
-            a.pod_affinity.as_ref()?.required_during_scheduling_ignored_during_execution.as_deref()
-        });
-        let affinity_terms = affinity_terms.unwrap_or_default().iter();
         let mut anti_affinity_domains = TopologyDomains::new();
         for term in required_anti_affinity_terms(pod) {
             anti_affinity_domains.extend(domains_with_matching_pod(nodes, &term.topology_key, |other| {
@@ -44,7 +39,7 @@ impl<'a> InterPodRules<'a> {
             }));
         }
         Self {
-            affinity_domains: affinity_terms.map(|term| find_affinity_domains(pod, term, snapshot)).collect(),
+            affinity_domains: find_affinity_domains(pod, snapshot),
             anti_affinity_domains,
             existing_anti_affinity_domains: find_existing_anti_affinity_domains(pod, snapshot),
             spread_constraints: topology_spread::required_spread_constraints(pod, nodes),
@@ -79,6 +74,13 @@ impl<'a> InterPodRules<'a> {
     }
 }
 
+pub(crate) fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
+    let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref()?.pod_affinity.as_ref());
+    affinity
+        .and_then(|a| a.required_during_scheduling_ignored_during_execution.as_deref())
+        .unwrap_or_default()
+}
+
 fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref());
     affinity
@@ -107,15 +109,25 @@ pub(crate) fn term_matches_pod(
     in_namespace && label_selector_matches(term.label_selector.as_ref(), other.metadata.labels.as_ref())
 }
 
+/// Only pods that match all terms count. If there is no such pod, upstream leaves the pod pending. Each term then counts
+/// separately, so that a pod can run next to both a database and a cache.
 fn find_affinity_domains<'a>(
-    pod: &Pod,
-    term: &'a PodAffinityTerm,
+    pod: &'a Pod,
     snapshot: &ClusterSnapshot,
-) -> (&'a str, Option<TopologyDomains>) {
-    let applies = |other: &Pod| term_matches_pod(term, pod, other, &snapshot.namespace_labels);
-    let domains = domains_with_matching_pod(&snapshot.nodes, &term.topology_key, applies);
-    let is_first_match = domains.is_empty() && applies(pod);
-    (&term.topology_key, (!is_first_match).then_some(domains))
+) -> Vec<(&'a str, Option<TopologyDomains>)> {
+    let terms = required_affinity_terms(pod);
+    let matches =
+        |term: &PodAffinityTerm, other: &Pod| term_matches_pod(term, pod, other, &snapshot.namespace_labels);
+    let matches_all = |other: &Pod| terms.iter().all(|term| matches(term, other));
+    let has_common_match =
+        matches_all(pod) || snapshot.nodes.iter().flat_map(|node| &node.pods).any(|other| matches_all(other));
+    let domains = terms.iter().map(|term| {
+        let is_match = |other: &Pod| if has_common_match { matches_all(other) } else { matches(term, other) };
+        let domains = domains_with_matching_pod(&snapshot.nodes, &term.topology_key, is_match);
+        let is_first_match = domains.is_empty() && is_match(pod);
+        (term.topology_key.as_str(), (!is_first_match).then_some(domains))
+    });
+    domains.collect()
 }
 
 /// Returns the topology domains that contain a pod for which `is_match` returns true.
@@ -152,7 +164,7 @@ mod tests {
 
     use crate::cache::snapshot::ClusterSnapshot;
     use crate::scheduling_cycle::{SchedulingContext, schedule_pod};
-    use crate::tests::{build_node, build_pod};
+    use crate::tests::{build_node, build_pod, schedule_on};
 
     /// Schedules a pod with this affinity in the namespace `default`, while a pod in the namespace `team-b`
     /// runs on node `b`.
@@ -213,6 +225,24 @@ mod tests {
                 "preferred: {namespaces}"
             );
         }
+    }
+
+    #[test]
+    fn required_affinity_terms_count_separately_only_if_no_pod_matches_all() {
+        let terms =
+            ["db", "cache"].map(|key| affinity_term(&json!({"labelSelector": {"matchLabels": {key: "1"}}})));
+        let (db, cache, both) = (json!({"db": "1"}), json!({"cache": "1"}), json!({"db": "1", "cache": "1"}));
+        let nodes = [build_node("a", &json!({})), build_node("b", &json!({"spec": {"unschedulable": true}}))];
+        let fits_a = |labels: &Value, others: &[(&str, &Value)]| {
+            let pod = json!({"metadata": {"labels": labels}, "spec": {"affinity": {"podAffinity": {(REQUIRED): terms}}}});
+            let others = others
+                .iter()
+                .map(|(node, labels)| (*node, build_pod("x", &json!({"metadata": {"labels": labels}}))));
+            schedule_on(&build_pod("p", &pod), &nodes, &others.collect::<Vec<_>>()).is_ok()
+        };
+        assert!(fits_a(&json!({}), &[("a", &db), ("a", &cache)]));
+        assert!(!fits_a(&json!({}), &[("a", &db), ("a", &cache), ("b", &both)]));
+        assert!(fits_a(&both, &[("b", &db)]), "the pod is the first that matches all of its terms");
     }
 
     #[test]

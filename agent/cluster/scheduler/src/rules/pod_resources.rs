@@ -9,9 +9,9 @@ use k8s_openapi::{
 
 use crate::rules::quantity::quantity_to_milli;
 
-/// The requests that are assumed for a pod without requests, in thousandths. Otherwise all pods without
+/// The requests that are assumed for a container without requests, in thousandths. Otherwise all pods without
 /// requests would go to one node.
-pub(crate) const DEFAULT_REQUESTS: [(&str, i128); 2] = [("cpu", 100), ("memory", 200 * (1 << 20) * 1000)];
+const DEFAULT_REQUESTS: [(&str, i128); 2] = [("cpu", 100), ("memory", 200 * (1 << 20) * 1000)];
 
 /// Amounts by resource name, in thousandths of the resource's unit.
 pub(crate) type MilliResources = BTreeMap<String, i128>;
@@ -41,15 +41,19 @@ pub(crate) fn to_milli_resources(list: Option<&BTreeMap<String, Quantity>>) -> M
 /// Returns the resources that a pod needs on its node. This is the sum for its containers and sidecars, or
 /// what its init containers need if that is more.
 pub(crate) fn total_requests(pod: &Pod) -> MilliResources {
+    sum_requests(pod, container_requests)
+}
+
+fn sum_requests(pod: &Pod, requests_of: fn(&Container) -> MilliResources) -> MilliResources {
     let Some(spec) = &pod.spec else { return MilliResources::new() };
     let mut total = MilliResources::new();
     for container in &spec.containers {
-        add_resources(&mut total, &container_requests(container));
+        add_resources(&mut total, &requests_of(container));
     }
     let mut sidecars = MilliResources::new();
     let mut init_requests = MilliResources::new();
     for container in spec.init_containers.iter().flatten() {
-        let requests = container_requests(container);
+        let requests = requests_of(container);
         if container.restart_policy.as_deref() == Some("Always") {
             add_resources(&mut sidecars, &requests);
             raise_to_at_least(&mut init_requests, &sidecars);
@@ -134,17 +138,18 @@ pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
         .collect()
 }
 
-/// Returns the amounts with which a pod counts in scores for the resources that it does not request.
+/// Returns the amounts that scores add to a pod's requests for the containers that lack a request.
 pub(crate) fn default_requests(pod: &Pod) -> MilliResources {
-    let missing_requests = DEFAULT_REQUESTS.iter().filter(|(name, _)| !has_request_for(pod, name));
-    missing_requests.map(|(name, amount)| ((*name).to_owned(), *amount)).collect()
-}
-
-fn has_request_for(pod: &Pod, name: &str) -> bool {
-    let containers = pod.spec.iter().flat_map(|s| &s.containers);
-    containers.filter_map(|c| c.resources.as_ref()).any(|r| {
-        [&r.requests, &r.limits].iter().any(|list| list.as_ref().is_some_and(|list| list.contains_key(name)))
-    })
+    let mut amounts = sum_requests(pod, |container| {
+        let defaults = DEFAULT_REQUESTS.into_iter().map(|(name, amount)| (name.to_owned(), amount));
+        let mut requests: MilliResources = defaults.collect();
+        requests.extend(container_requests(container));
+        requests
+    });
+    for (name, requested) in total_requests(pod) {
+        amounts.entry(name).and_modify(|amount| *amount -= requested);
+    }
+    amounts
 }
 
 #[cfg(test)]

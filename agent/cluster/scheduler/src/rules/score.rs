@@ -1,23 +1,28 @@
-//! Scores the nodes on which a pod can run.
+//! Scores the nodes on which a pod can run, with the plugins and weights of kube-scheduler's default profile. The weights in
+//! users' manifests are tuned for that profile.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use api_client::{
-    pod::controller_of,
-    selector::{contains_labels, node_selector_term_matches},
+    selector::node_selector_term_matches,
     taints::{is_taint_tolerated, pod_tolerations},
 };
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 use crate::rules::filter::PodInfo;
-use crate::rules::inter_pod_rules::term_matches_pod;
-use crate::rules::pod_resources::DEFAULT_REQUESTS;
-use crate::rules::topology_spread;
+use crate::rules::inter_pod_rules::{required_affinity_terms, term_matches_pod};
+use crate::rules::pod_resources::{MilliResources, default_requests};
+use crate::rules::topology_spread::spread_penalties;
 
-/// A node gets the full score if it already has images of the pod with this total size.
-const FULL_SCORE_IMAGE_BYTES: i64 = 500 << 20;
+const MAX_SCORE: i64 = 100;
+const SCORED_RESOURCES: [&str; 2] = ["cpu", "memory"];
+/// The weight with which a required affinity term of a running pod attracts the pods that the term selects.
+const HARD_POD_AFFINITY_WEIGHT: i64 = 1;
+/// Images up to this total size give no score.
+const MIN_IMAGE_BYTES: i64 = 23 << 20;
+/// A node gets the full score if it has images of this size for each container.
+const MAX_IMAGE_BYTES: i64 = 1000 << 20;
 
 /// Returns a score for each node: a weighted sum of parts, each from 0 to 100.
 pub(crate) fn score_nodes(
@@ -25,73 +30,70 @@ pub(crate) fn score_nodes(
     nodes: &[&NodeInfo],
     snapshot: &ClusterSnapshot,
 ) -> Vec<i64> {
+    let pod = pod_info.pod;
+    let defaults = default_requests(pod);
+    let score_each =
+        |score: &dyn Fn(&NodeInfo) -> i64| -> Vec<i64> { nodes.iter().map(|node| score(node)).collect() };
+    let soft_taints = normalize_to_highest(score_each(&|node| count_untolerated_soft_taints(pod_info, node)));
     let parts: [(i64, Vec<i64>); 7] = [
-        (1, nodes.iter().map(|node| least_allocated_score(pod_info, node)).collect()),
-        (3, normalize_lower_is_better(count_sibling_pods(pod_info.pod, nodes, snapshot))),
-        (
-            2,
-            normalize_higher_is_better(
-                nodes.iter().map(|node| node_affinity_score(pod_info.pod, node)).collect(),
-            ),
-        ),
-        (2, normalize_higher_is_better(inter_pod_affinity_scores(pod_info.pod, nodes, snapshot))),
-        (2, normalize_lower_is_better(count_pods_in_spread_domains(pod_info.pod, nodes, &snapshot.nodes))),
-        (
-            3,
-            normalize_lower_is_better(
-                nodes.iter().map(|node| count_untolerated_soft_taints(pod_info, node)).collect(),
-            ),
-        ),
-        (1, nodes.iter().map(|node| image_locality_score(pod_info.pod, node)).collect()),
+        (3, soft_taints.into_iter().map(|share| MAX_SCORE - share).collect()),
+        (2, normalize_to_highest(score_each(&|node| node_affinity_score(pod, node)))),
+        (2, normalize_penalties(spread_penalties(pod, nodes, snapshot))),
+        (2, normalize_to_range(inter_pod_affinity_scores(pod, nodes, snapshot))),
+        (1, score_each(&|node| least_allocated_score(&pod_info.requests, &defaults, node))),
+        (1, score_each(&|node| balanced_allocation_score(&pod_info.requests, node))),
+        (1, image_locality_scores(pod, nodes, snapshot)),
     ];
-    let mut total = vec![0; nodes.len()];
-    for (weight, part) in parts {
-        for (sum, score) in total.iter_mut().zip(part) {
-            *sum += weight * score;
-        }
-    }
-    total
+    (0..nodes.len()).map(|index| parts.iter().map(|(weight, scores)| weight * scores[index]).sum()).collect()
 }
 
-fn normalize_lower_is_better(counts: Vec<i64>) -> Vec<i64> {
-    let max_count = counts.iter().max().copied().unwrap_or(0);
-    counts.into_iter().map(|n| if max_count == 0 { 100 } else { 100 * (max_count - n) / max_count }).collect()
+/// Converts values to percentages of the highest value.
+fn normalize_to_highest(values: Vec<i64>) -> Vec<i64> {
+    let highest = values.iter().copied().fold(1, i64::max);
+    values.into_iter().map(|value| MAX_SCORE * value / highest).collect()
 }
 
-/// Scales values to scores from 0 to 100. If all values are equal, all scores are 0.
-fn normalize_higher_is_better(values: Vec<i64>) -> Vec<i64> {
-    let (min, max) = (values.iter().min().copied().unwrap_or(0), values.iter().max().copied().unwrap_or(0));
-    values.into_iter().map(|n| if max == min { 0 } else { 100 * (n - min) / (max - min) }).collect()
+/// Gives the lowest value the score 0, and the highest value the full score.
+fn normalize_to_range(values: Vec<i64>) -> Vec<i64> {
+    let lowest = values.iter().min().copied().unwrap_or(0);
+    normalize_to_highest(values.into_iter().map(|value| value - lowest).collect())
 }
 
-fn least_allocated_score(pod_info: &PodInfo<'_>, node: &NodeInfo) -> i64 {
-    let free_percentages = DEFAULT_REQUESTS.iter().map(|(name, default_request)| {
-        let allocatable = node.allocatable.get(*name).copied().unwrap_or(0);
-        let requested = pod_info.requests.get(*name).copied().filter(|n| *n > 0).unwrap_or(*default_request);
-        let default_requests = node.default_requests.get(*name).copied().unwrap_or(0);
-        let used = node.requested.get(*name).copied().unwrap_or(0) + default_requests + requested;
-        if allocatable <= 0 { 0 } else { (100 * (allocatable - used).max(0) / allocatable).min(100) }
-    });
-    i64::try_from(free_percentages.sum::<i128>() / 2).unwrap_or(0)
+/// Gives the lowest penalty the full score. A difference counts less when all penalties are high.
+fn normalize_penalties(penalties: Vec<Option<i64>>) -> Vec<i64> {
+    let lowest = penalties.iter().flatten().min().copied().unwrap_or(0);
+    let highest = penalties.iter().flatten().copied().fold(1, i64::max);
+    let score = |penalty: i64| MAX_SCORE * (highest - (penalty - lowest)) / highest;
+    penalties.into_iter().map(|penalty| penalty.map_or(0, score)).collect()
 }
 
-/// Counts the pods on each node that have the same owner or belong to the same service.
-fn count_sibling_pods(pod: &Pod, nodes: &[&NodeInfo], snapshot: &ClusterSnapshot) -> Vec<i64> {
-    let own_owner = controller_of(&pod.metadata);
-    let selectors: Vec<_> = snapshot
-        .services
-        .iter()
-        .filter(|service| Some(&service.namespace) == pod.metadata.namespace.as_ref())
-        .map(|service| &service.labels)
-        .filter(|selector| contains_labels(Some(selector), pod.metadata.labels.as_ref()))
-        .collect();
-    let is_sibling = |p: &Pod| {
-        p.metadata.namespace == pod.metadata.namespace
-            && p.metadata.deletion_timestamp.is_none()
-            && (own_owner.zip(controller_of(&p.metadata)).is_some_and(|(own, other)| own.uid == other.uid)
-                || selectors.iter().any(|s| contains_labels(Some(s), p.metadata.labels.as_ref())))
+/// Returns the used and the allocatable amount of each scored resource that the node has.
+fn resource_usage(node: &NodeInfo, requests: &[&MilliResources]) -> Vec<(i128, i128)> {
+    let usage = |name: &str| {
+        let allocatable = node.allocatable.get(name).copied().filter(|amount| *amount > 0)?;
+        let used = requests.iter().filter_map(|list| list.get(name).copied()).fold(0, i128::saturating_add);
+        Some((used.clamp(0, allocatable), allocatable))
     };
-    nodes.iter().map(|node| saturating_i64(node.pods.iter().filter(|p| is_sibling(p)).count())).collect()
+    SCORED_RESOURCES.into_iter().filter_map(usage).collect()
+}
+
+/// Returns the average percentage of CPU and memory that would stay free.
+fn least_allocated_score(requests: &MilliResources, defaults: &MilliResources, node: &NodeInfo) -> i64 {
+    let usage = resource_usage(node, &[&node.requested, &node.default_requests, requests, defaults]);
+    let free: i128 =
+        usage.iter().map(|(used, total)| (total - used).saturating_mul(MAX_SCORE.into()) / total).sum();
+    i64::try_from(free).unwrap_or(0) / saturating_i64(usage.len()).max(1)
+}
+
+/// Returns more than 75 if the pod brings the used shares of CPU and memory closer together, and less if they diverge.
+fn balanced_allocation_score(requests: &MilliResources, node: &NodeInfo) -> i64 {
+    let share = |(used, total): (i128, i128)| used as f64 / total as f64;
+    let balance = |lists: &[&MilliResources]| match resource_usage(node, lists)[..] {
+        [cpu, memory] => ((1.0 - (share(cpu) - share(memory)).abs() / 2.0) * MAX_SCORE as f64) as i64,
+        _ => MAX_SCORE,
+    };
+    let improvement = balance(&[&node.requested, requests]) - balance(&[&node.requested]);
+    (MAX_SCORE * 3 / 2 + improvement) / 2
 }
 
 fn node_affinity_score(pod: &Pod, node: &NodeInfo) -> i64 {
@@ -104,7 +106,7 @@ fn node_affinity_score(pod: &Pod, node: &NodeInfo) -> i64 {
     matching_terms.map(|t| i64::from(t.weight)).sum()
 }
 
-/// Scores nodes by the preferred affinity terms of the pod, and by those of running pods that select it.
+/// Scores nodes by the preferred affinity terms of the pod, and by the terms of running pods that select the pod.
 fn inter_pod_affinity_scores(pod: &Pod, nodes: &[&NodeInfo], snapshot: &ClusterSnapshot) -> Vec<i64> {
     let own_terms: Vec<_> = preferred_inter_pod_terms(pod).collect();
     let mut domains: BTreeMap<(&str, &str), i64> = BTreeMap::new();
@@ -114,6 +116,7 @@ fn inter_pod_affinity_scores(pod: &Pod, nodes: &[&NodeInfo], snapshot: &ClusterS
                 .iter()
                 .filter(|(_, term)| term_matches_pod(term, pod, other, &snapshot.namespace_labels));
             let terms_about_pod = preferred_inter_pod_terms(other)
+                .chain(required_affinity_terms(other).iter().map(|term| (HARD_POD_AFFINITY_WEIGHT, term)))
                 .filter(|(_, term)| term_matches_pod(term, other, pod, &snapshot.namespace_labels));
             for (weight, term) in terms_about_other.copied().chain(terms_about_pod) {
                 if let Some((key, value)) = node.labels.get_key_value(&term.topology_key) {
@@ -147,29 +150,34 @@ fn preferred_inter_pod_terms(pod: &Pod) -> impl Iterator<Item = (i64, &PodAffini
     )
 }
 
-fn count_pods_in_spread_domains(pod: &Pod, nodes: &[&NodeInfo], all_nodes: &[Arc<NodeInfo>]) -> Vec<i64> {
-    let constraints = topology_spread::preferred_spread_constraints(pod, all_nodes);
-    nodes
-        .iter()
-        .map(|node| constraints.iter().map(|c| i64::from(c.matching_pods_in_domain(node))).sum())
-        .collect()
-}
-
 fn count_untolerated_soft_taints(pod_info: &PodInfo<'_>, node: &NodeInfo) -> i64 {
     let soft_taints = node.taints.iter().filter(|t| t.effect == "PreferNoSchedule");
     let tolerations = pod_tolerations(pod_info.pod);
     saturating_i64(soft_taints.filter(|taint| !is_taint_tolerated(taint, tolerations)).count())
 }
 
-/// Scores a node for images that it already has. The score is low, because spreading pods matters more than
-/// saving a download.
-fn image_locality_score(pod: &Pod, node: &NodeInfo) -> i64 {
-    let images = pod.spec.iter().flat_map(|s| &s.containers).filter_map(|c| c.image.as_deref());
-    let present_bytes: i64 = images
-        .filter_map(|image| node.image_sizes.iter().find(|(name, _)| is_same_image(name, image)))
-        .map(|(_, size)| *size)
-        .sum();
-    20 * present_bytes.clamp(0, FULL_SCORE_IMAGE_BYTES) / FULL_SCORE_IMAGE_BYTES
+/// Scores nodes by the sizes of the pod's images that they already have. An image counts only with the share of the nodes
+/// that have it, because the first node to pull an image would otherwise attract all pods.
+fn image_locality_scores(pod: &Pod, nodes: &[&NodeInfo], snapshot: &ClusterSnapshot) -> Vec<i64> {
+    let containers =
+        pod.spec.iter().flat_map(|s| s.containers.iter().chain(s.init_containers.iter().flatten()));
+    let images: Vec<&str> = containers.filter_map(|container| container.image.as_deref()).collect();
+    let mut present_bytes = vec![0_i64; nodes.len()];
+    for image in &images {
+        let size_on = |node: &NodeInfo| {
+            node.image_sizes.iter().find(|(name, _)| is_same_image(name, image)).map(|(_, size)| *size)
+        };
+        let node_count = snapshot.nodes.iter().filter(|node| size_on(node).is_some()).count();
+        let share = node_count as f64 / snapshot.nodes.len() as f64;
+        for (sum, node) in present_bytes.iter_mut().zip(nodes) {
+            *sum = sum.saturating_add((size_on(node).unwrap_or(0) as f64 * share) as i64);
+        }
+    }
+    let range = MAX_IMAGE_BYTES * saturating_i64(images.len()).max(1) - MIN_IMAGE_BYTES;
+    present_bytes
+        .into_iter()
+        .map(|bytes| MAX_SCORE * bytes.saturating_sub(MIN_IMAGE_BYTES).clamp(0, range) / range)
+        .collect()
 }
 
 /// Whether two names mean the same image, as `nginx` and `docker.io/library/nginx:latest` do.
@@ -188,3 +196,6 @@ fn is_same_image(full: &str, short: &str) -> bool {
 fn saturating_i64(n: usize) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
+
+#[cfg(test)]
+mod tests;

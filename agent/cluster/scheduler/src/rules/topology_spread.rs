@@ -1,17 +1,23 @@
 //! Topology spread constraints: counts the matching pods in each domain, and checks where another one is
 //! allowed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_client::selector::{label_selector_matches, non_empty_selector_matches};
+use api_client::pod::controller_of;
+use api_client::selector::{contains_labels, non_empty_selector_matches};
 use k8s_openapi::{
     api::core::v1::{Pod, TopologySpreadConstraint},
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
+use volume_rules::HOSTNAME_LABEL;
 
-use crate::cache::snapshot::NodeInfo;
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 
+/// The topology keys and skews of kube-scheduler's default constraints.
+const DEFAULT_MAX_SKEWS: [(&str, i32); 2] = [(HOSTNAME_LABEL, 3), ("topology.kubernetes.io/zone", 5)];
+/// The controllers whose pods are spread even without a service.
+const SPREAD_OWNER_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 const REASON_CONSTRAINTS_NOT_MATCHED: &str = "node(s) didn't match pod topology spread constraints";
 const REASON_TOPOLOGY_LABEL_MISSING: &str =
     "node(s) didn't match pod topology spread constraints (missing required label)";
@@ -33,12 +39,75 @@ pub(crate) fn required_spread_constraints<'a>(
     build_spread_constraints(pod, "DoNotSchedule", nodes)
 }
 
-/// Returns the constraints with `ScheduleAnyway`, which only influence a node's score.
-pub(crate) fn preferred_spread_constraints<'a>(
-    pod: &'a Pod,
-    nodes: &[Arc<NodeInfo>],
+/// Returns how crowded each of `nodes` is with the pods that this pod should avoid. The result is `None` for a node that
+/// lacks a label of the pod's constraints with `ScheduleAnyway`. A pod without any constraint avoids its siblings.
+pub(crate) fn spread_penalties(
+    pod: &Pod,
+    nodes: &[&NodeInfo],
+    snapshot: &ClusterSnapshot,
+) -> Vec<Option<i64>> {
+    let has_own_constraints = !constraints_of_pod(pod).is_empty();
+    let default_constraints = DEFAULT_MAX_SKEWS.map(|(key, max_skew)| TopologySpreadConstraint {
+        topology_key: key.to_owned(),
+        max_skew,
+        ..TopologySpreadConstraint::default()
+    });
+    let spreads = if has_own_constraints {
+        build_spread_constraints(pod, "ScheduleAnyway", &snapshot.nodes)
+    } else {
+        spread_siblings(pod, &default_constraints, snapshot)
+    };
+    let is_scored = |node: &NodeInfo| {
+        !has_own_constraints || spreads.iter().all(|spread| spread.domain_of(node).is_some())
+    };
+    // With more domains, each domain has fewer pods, so that a single pod has to weigh more.
+    let weight_of_pod = |spread: &TopologySpread<'_>| {
+        let domains: BTreeSet<_> =
+            nodes.iter().filter(|node| is_scored(node)).map(|node| spread.domain_of(node)).collect();
+        (domains.len() as f64 + 2.0).ln()
+    };
+    let weights: Vec<f64> = spreads.iter().map(weight_of_pod).collect();
+    let penalty = |node: &NodeInfo| {
+        let parts = spreads.iter().zip(&weights).filter_map(|(spread, weight)| {
+            let count = spread.matching_pods_by_domain.get(spread.domain_of(node)?).copied().unwrap_or(0);
+            Some(f64::from(count) * weight + f64::from(spread.constraint.max_skew) - 1.0)
+        });
+        parts.sum::<f64>().round() as i64
+    };
+    nodes.iter().map(|node| is_scored(node).then(|| penalty(node))).collect()
+}
+
+/// Siblings have the pod's controller and belong to all of the pod's services. The pods of a Deployment's previous revision
+/// are no siblings, so they do not drive their replacements away.
+fn spread_siblings<'a>(
+    pod: &Pod,
+    constraints: &'a [TopologySpreadConstraint],
+    snapshot: &ClusterSnapshot,
 ) -> Vec<TopologySpread<'a>> {
-    build_spread_constraints(pod, "ScheduleAnyway", nodes)
+    let owner =
+        controller_of(&pod.metadata).filter(|owner| SPREAD_OWNER_KINDS.contains(&owner.kind.as_str()));
+    let selectors: Vec<_> = snapshot
+        .services
+        .iter()
+        .filter(|service| Some(&service.namespace) == pod.metadata.namespace.as_ref())
+        .map(|service| &service.labels)
+        .filter(|selector| contains_labels(Some(selector), pod.metadata.labels.as_ref()))
+        .collect();
+    if owner.is_none() && selectors.is_empty() {
+        return Vec::new();
+    }
+    let is_sibling = |other: &Pod| {
+        owner.is_none_or(|owner| controller_of(&other.metadata).is_some_and(|other| other.uid == owner.uid))
+            && selectors
+                .iter()
+                .all(|selector| contains_labels(Some(selector), other.metadata.labels.as_ref()))
+    };
+    let nodes: Vec<&NodeInfo> = snapshot.nodes.iter().map(Arc::as_ref).collect();
+    constraints.iter().map(|constraint| TopologySpread::new(constraint, pod, &nodes, is_sibling)).collect()
+}
+
+fn constraints_of_pod(pod: &Pod) -> &[TopologySpreadConstraint] {
+    pod.spec.as_ref().and_then(|s| s.topology_spread_constraints.as_deref()).unwrap_or_default()
 }
 
 fn build_spread_constraints<'a>(
@@ -46,33 +115,41 @@ fn build_spread_constraints<'a>(
     when_unsatisfiable: &str,
     nodes: &[Arc<NodeInfo>],
 ) -> Vec<TopologySpread<'a>> {
-    let constraints =
-        pod.spec.as_ref().and_then(|s| s.topology_spread_constraints.as_deref()).unwrap_or_default();
     let constraints: Vec<_> =
-        constraints.iter().filter(|c| c.when_unsatisfiable == when_unsatisfiable).collect();
+        constraints_of_pod(pod).iter().filter(|c| c.when_unsatisfiable == when_unsatisfiable).collect();
     // A node that lacks one of the topology labels is ignored for all constraints.
     let has_topology_labels =
         |node: &&NodeInfo| constraints.iter().all(|c| node.labels.contains_key(&c.topology_key));
     let nodes: Vec<&NodeInfo> = nodes.iter().map(Arc::as_ref).filter(has_topology_labels).collect();
-    constraints.iter().map(|constraint| TopologySpread::new(constraint, pod, &nodes)).collect()
+    let spreads = constraints.iter().map(|constraint| {
+        let selector = constraint_selector(constraint, pod);
+        // As in upstream, an empty selector counts no pods.
+        let is_match =
+            |other: &Pod| non_empty_selector_matches(selector.as_ref(), other.metadata.labels.as_ref());
+        TopologySpread::new(constraint, pod, &nodes, is_match)
+    });
+    spreads.collect()
 }
 
 impl<'a> TopologySpread<'a> {
-    fn new(constraint: &'a TopologySpreadConstraint, pod: &Pod, nodes: &[&NodeInfo]) -> Self {
-        let selector = constraint_selector(constraint, pod);
-        let selects_pod = label_selector_matches(selector.as_ref(), pod.metadata.labels.as_ref());
+    fn new(
+        constraint: &'a TopologySpreadConstraint,
+        pod: &Pod,
+        nodes: &[&NodeInfo],
+        is_match: impl Fn(&Pod) -> bool,
+    ) -> Self {
         let mut matching_pods_by_domain = BTreeMap::new();
         for node in nodes.iter().filter(|node| is_node_included(constraint, pod, node)) {
             let Some(domain) = node.labels.get(&constraint.topology_key) else { continue };
             let count: &mut i32 = matching_pods_by_domain.entry(domain.clone()).or_default();
-            *count = count.saturating_add(count_matching_pods(selector.as_ref(), pod, node));
+            *count = count.saturating_add(count_matching_pods(&is_match, pod, node));
         }
-        Self { constraint, matching_pods_by_domain, self_match: i32::from(selects_pod) }
+        Self { constraint, matching_pods_by_domain, self_match: i32::from(is_match(pod)) }
     }
 
     /// Returns the reason why this constraint excludes a node.
     pub(crate) fn check_node(&self, node: &NodeInfo) -> Option<&'static str> {
-        let Some(domain) = node.labels.get(&self.constraint.topology_key) else {
+        let Some(domain) = self.domain_of(node) else {
             return Some(REASON_TOPOLOGY_LABEL_MISSING);
         };
         let domains = i32::try_from(self.matching_pods_by_domain.len()).unwrap_or(i32::MAX);
@@ -84,12 +161,8 @@ impl<'a> TopologySpread<'a> {
         (skew > self.constraint.max_skew).then_some(REASON_CONSTRAINTS_NOT_MATCHED)
     }
 
-    /// Returns the number of matching pods in a node's domain. For a node without a counted domain, this is
-    /// one more than the highest number.
-    pub(crate) fn matching_pods_in_domain(&self, node: &NodeInfo) -> i32 {
-        let max_count = self.matching_pods_by_domain.values().max().copied().unwrap_or(0);
-        let domain = node.labels.get(&self.constraint.topology_key);
-        domain.and_then(|domain| self.matching_pods_by_domain.get(domain)).copied().unwrap_or(max_count + 1)
+    fn domain_of<'n>(&self, node: &'n NodeInfo) -> Option<&'n String> {
+        node.labels.get(&self.constraint.topology_key)
     }
 }
 
@@ -112,12 +185,11 @@ fn is_node_included(constraint: &TopologySpreadConstraint, pod: &Pod, node: &Nod
         && (!honors_taints || node.find_untolerated_taint(pod).is_none())
 }
 
-fn count_matching_pods(selector: Option<&LabelSelector>, pod: &Pod, node: &NodeInfo) -> i32 {
+fn count_matching_pods(is_match: impl Fn(&Pod) -> bool, pod: &Pod, node: &NodeInfo) -> i32 {
     let matching_pods = node.pods.iter().filter(|other| {
         other.metadata.namespace == pod.metadata.namespace
             && other.metadata.deletion_timestamp.is_none()
-            // As in upstream, an empty selector counts no pods.
-            && non_empty_selector_matches(selector, other.metadata.labels.as_ref())
+            && is_match(other)
     });
     i32::try_from(matching_pods.count()).unwrap_or(i32::MAX)
 }
