@@ -129,11 +129,15 @@ fn check_and_decrement_budget(budget: &Value, pod: &str) -> Result<Value> {
         return Err(Status::disruption_budget_exceeded(EVICTION_REFUSED_MESSAGE, &cause, Some(10)));
     }
     if status("disruptionsAllowed") < 1 {
-        let cause = format!(
-            "The disruption budget {name} needs {} healthy pods and has {} currently",
-            status("desiredHealthy"),
-            status("currentHealthy")
-        );
+        let failure = array_at(budget, "/status/conditions").iter().find(|c| c["reason"] == "SyncFailed");
+        let cause = match failure.map(|condition| str_at(condition, "/message")) {
+            Some(message) => format!("The disruption budget {name} cannot be computed: {message}"),
+            None => format!(
+                "The disruption budget {name} needs {} healthy pods and has {} currently",
+                status("desiredHealthy"),
+                status("currentHealthy")
+            ),
+        };
         return Err(Status::disruption_budget_exceeded(EVICTION_REFUSED_MESSAGE, &cause, None));
     }
     let mut next = budget.clone();
