@@ -13,6 +13,10 @@ pub const PID_PRESSURE_TAINT: &str = "node.kubernetes.io/pid-pressure";
 pub const NETWORK_UNAVAILABLE_TAINT: &str = "node.kubernetes.io/network-unavailable";
 pub const NO_EXECUTE: &str = "NoExecute";
 pub const NO_SCHEDULE: &str = "NoSchedule";
+/// The value of the tolerations that the API server adds to pods. No taint has this value, so they delay no failover.
+pub const DEFAULT_TOLERATION_VALUE: &str = "until-replaceable";
+/// How long a pod stays on a lost node if no other node can take the pod.
+pub const DEFAULT_TOLERATION_SECONDS: u32 = 300;
 
 /// How long a pod tolerates a taint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,14 +26,12 @@ pub enum TolerationPeriod {
     Forever,
 }
 
-/// Returns how long a pod's tolerations let it stay on a node with this taint.
+/// Returns how long a pod's tolerations let it stay on a node with this taint. The first matching toleration decides.
 pub fn toleration_for(pod: &Pod, taint: &Taint) -> TolerationPeriod {
-    let mut matching = pod_tolerations(pod).iter().filter(|t| tolerates_taint(t, taint)).peekable();
-    if matching.peek().is_none() {
+    let Some(toleration) = pod_tolerations(pod).iter().find(|t| tolerates_taint(t, taint)) else {
         return TolerationPeriod::NotTolerated;
-    }
-    let seconds = matching.filter_map(|t| t.toleration_seconds).min();
-    seconds.map_or(TolerationPeriod::Forever, |s| {
+    };
+    toleration.toleration_seconds.map_or(TolerationPeriod::Forever, |s| {
         TolerationPeriod::For(Duration::from_secs(u64::try_from(s).unwrap_or(0)))
     })
 }
@@ -45,10 +47,14 @@ pub fn is_taint_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
 
 fn tolerates_taint(toleration: &Toleration, taint: &Taint) -> bool {
     let key = non_empty(toleration.key.as_ref());
-    let exists = toleration.operator.as_deref() == Some("Exists");
+    // A user or a webhook that changes the time of a default toleration expects the new time to apply.
+    let is_edited_default = toleration.value.as_deref() == Some(DEFAULT_TOLERATION_VALUE)
+        && matches!(key, Some(NOT_READY_TAINT | UNREACHABLE_TAINT))
+        && toleration.toleration_seconds != Some(DEFAULT_TOLERATION_SECONDS.into());
+    let matches_any_value = toleration.operator.as_deref() == Some("Exists") || is_edited_default;
     non_empty(toleration.effect.as_ref()).is_none_or(|effect| effect == taint.effect)
         && key.is_none_or(|key| key == taint.key)
-        && (exists
+        && (matches_any_value
             || (key.is_some() && non_empty(toleration.value.as_ref()) == non_empty(taint.value.as_ref())))
 }
 
@@ -83,15 +89,15 @@ mod tests {
     }
 
     #[test]
-    fn shortest_matching_toleration_applies() {
+    fn first_matching_toleration_applies() {
         let taint = Taint { key: "k".to_owned(), effect: NO_EXECUTE.to_owned(), ..Taint::default() };
         for (tolerations, expected) in [
             (json!([]), TolerationPeriod::NotTolerated),
             (json!([{"operator": "Exists"}]), TolerationPeriod::Forever),
             (
-                json!([{"operator": "Exists"}, {"key": "k", "operator": "Exists", "tolerationSeconds": 9},
+                json!([{"key": "l", "operator": "Exists"}, {"key": "k", "operator": "Exists", "tolerationSeconds": 9},
                     {"key": "k", "operator": "Exists", "tolerationSeconds": 5}]),
-                TolerationPeriod::For(Duration::from_secs(5)),
+                TolerationPeriod::For(Duration::from_secs(9)),
             ),
         ] {
             let pod = json!({"spec": {"containers": [], "tolerations": tolerations}});

@@ -48,7 +48,7 @@ pub(crate) static EVENT_TTL_CONTROLLER: Controller = Controller {
 
 /// Returns a pod if its node does not exist, or if it is deleted before it has a node.
 fn pods_without_node(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    names_of(change.versions().filter(|p| match pod::assigned_node(p) {
+    names_of(Some(change.object).filter(|p| match pod::assigned_node(p) {
         Some(node) => change.cluster.nodes.get("", node).is_none(),
         None => p.metadata.deletion_timestamp.is_some(),
     }))
@@ -60,7 +60,7 @@ fn pods_of_deleted_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
 }
 
 fn single_key_if_pod_finished(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    change.versions().filter(|p| pod::is_pod_finished(p)).map(|_| ObjectName::default()).collect()
+    Vec::from_iter(pod::is_pod_finished(change.object).then(ObjectName::default))
 }
 
 fn uid_of_event(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName> {
@@ -100,12 +100,14 @@ fn reconcile_orphaned_pod(namespace: &str, name: &str, cx: &mut ReconcileContext
     }
 }
 
-/// Deletes the oldest finished pods beyond the limit.
+/// Deletes the oldest finished pods beyond the limit. Evicted pods go first, so that many evictions do not remove the logs of Jobs.
 fn reconcile_finished_pods(cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
     let is_finished = |p: &&Pod| pod::is_pod_finished(p) && p.metadata.deletion_timestamp.is_none();
     let mut pods: Vec<&Pod> = cx.cluster.pods.all().filter(is_finished).collect();
     let surplus_count = pods.len().saturating_sub(cx.config.terminated_pod_limit);
-    pods.sort_by(|a, b| a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp));
+    let is_evicted =
+        |p: &Pod| p.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
+    pods.sort_by_key(|p| (!is_evicted(p), p.metadata.creation_timestamp.clone()));
     ReconcileOutcome::new(
         pods.into_iter()
             .take(surplus_count)
@@ -128,5 +130,26 @@ fn reconcile_event_ttl(uid: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOut
     ReconcileOutcome {
         requeue_after: Some(remaining_time).filter(|time| !time.is_zero()),
         ..ReconcileOutcome::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{ControllerFixture, test_config};
+
+    #[test]
+    fn evicted_pods_are_deleted_before_other_finished_pods() {
+        let mut fixture = ControllerFixture::new(&[&FINISHED_POD_GC_CONTROLLER]);
+        for number in 0..=test_config().terminated_pod_limit {
+            let status = json!({"phase": "Failed", "reason": if number == 7 { "Evicted" } else { "Error" }});
+            fixture.sim.add::<Pod>(
+                json!({"metadata": {"name": format!("p{number}"), "namespace": "d"}, "status": status}),
+            );
+        }
+        fixture.reconcile_until_idle();
+        assert!(fixture.sim.get::<Pod>("d", "p7").is_none() && fixture.sim.get::<Pod>("d", "p0").is_some());
     }
 }

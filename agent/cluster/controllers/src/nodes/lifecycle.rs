@@ -15,7 +15,10 @@ use std::time::Duration;
 use api_client::{
     ApiEvent,
     node::is_node_ready,
-    taints::{NO_EXECUTE, NOT_READY_TAINT, TolerationPeriod, UNREACHABLE_TAINT, toleration_for},
+    taints::{
+        DEFAULT_TOLERATION_SECONDS, NO_EXECUTE, NOT_READY_TAINT, TolerationPeriod, UNREACHABLE_TAINT,
+        toleration_for,
+    },
 };
 use k8s_openapi::api::{
     coordination::v1::Lease,
@@ -40,7 +43,7 @@ const NODE_STATUS_UNKNOWN_MESSAGE: &str = "Kubelet stopped posting node status."
 /// How long a new node may take to report its first condition. Upstream waits for the same time.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// How long a pod that no other node can take stays on a failed node. This is upstream's default toleration.
-const IRREPLACEABLE_POD_TOLERATION: Duration = Duration::from_secs(300);
+const IRREPLACEABLE_POD_TOLERATION: Duration = Duration::from_secs(DEFAULT_TOLERATION_SECONDS as u64);
 
 fn node_name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
@@ -79,8 +82,8 @@ fn tainted_node_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
     let is_tainted = |node: &&Node| {
         node.spec.as_ref().and_then(|s| s.taints.as_ref()).is_some_and(|taints| !taints.is_empty())
     };
-    let nodes = change.versions().filter_map(|p| change.cluster.nodes.get("", pod::assigned_node(p)?));
-    names_of(nodes.filter(is_tainted))
+    let node = pod::assigned_node(change.object).and_then(|name| change.cluster.nodes.get("", name));
+    names_of(node.filter(is_tainted))
 }
 
 fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
@@ -130,12 +133,17 @@ fn mark_node_unknown(node: &Node, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
             conditions.len() - 1
         });
         let condition = &mut conditions[index];
+        let (reason, message) = if condition.status.is_empty() {
+            ("NodeStatusNeverUpdated", "Kubelet never posted node status.")
+        } else {
+            (NODE_STATUS_UNKNOWN_REASON, NODE_STATUS_UNKNOWN_MESSAGE)
+        };
         if condition.status != "Unknown" {
             condition.last_transition_time = Some(cx.api_timestamp());
         }
         condition.status = "Unknown".to_owned();
-        condition.reason = Some(NODE_STATUS_UNKNOWN_REASON.to_owned());
-        condition.message = Some(NODE_STATUS_UNKNOWN_MESSAGE.to_owned());
+        condition.reason = Some(reason.to_owned());
+        condition.message = Some(message.to_owned());
     }
     let message = format!("Node {} status is now: NodeNotReady", node_name(&node));
     let event = ApiEvent::normal(COMPONENT, &node, "NodeNotReady", message);
@@ -192,6 +200,7 @@ fn evict_pods(
     }
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     let is_out_of_service = is_out_of_service(node);
+    let has_no_kubelet = silent_start.is_some() || (is_out_of_service && !is_node_ready(node));
     let replacements = ReplacementFinder::new(node_name(node), cx);
     for taint in taints.iter().filter(|t| t.effect == NO_EXECUTE) {
         let Some((taint_start, default_period)) =
@@ -205,8 +214,7 @@ fn evict_pods(
             continue;
         }
         for p in pods {
-            let Some(toleration_period) =
-                toleration_period_of_pod(p, taint, default_period, silent_start.is_some())
+            let Some(toleration_period) = toleration_period_of_pod(p, taint, default_period, has_no_kubelet)
             else {
                 continue;
             };
@@ -226,7 +234,7 @@ fn evict_pods(
                     remaining_time(IRREPLACEABLE_POD_TOLERATION).min(cx.config.node_monitor_grace),
                 );
             } else {
-                outcome.writes.extend(evict_pod(p, silent_start.is_some() && may_start_again, cx));
+                outcome.writes.extend(evict_pod(p, has_no_kubelet && may_start_again, cx));
             }
         }
     }
@@ -247,7 +255,7 @@ fn taint_start_and_default_period(
                 silent_start.or(heartbeat.not_ready_since.filter(|_| taint.key == NOT_READY_TAINT))?;
             Some((start, cx.config.pod_eviction_timeout))
         }
-        key => Some((heartbeat.taints_first_seen.get(key).copied().unwrap_or(cx.now), Duration::ZERO)),
+        key => Some((heartbeat.tainted_since(key, NO_EXECUTE).unwrap_or(cx.now), Duration::ZERO)),
     }
 }
 
@@ -255,13 +263,13 @@ fn toleration_period_of_pod(
     p: &Pod,
     taint: &Taint,
     default_period: Duration,
-    is_node_silent: bool,
+    has_no_kubelet: bool,
 ) -> Option<Duration> {
-    if pod::is_mirror_pod(p) || (pod::is_pod_finished(p) && p.metadata.deletion_timestamp.is_none()) {
+    if pod::is_mirror_pod(p) {
         return None;
     }
-    // No kubelet can complete the deletion of a pod on a silent node.
-    if is_node_silent && p.metadata.deletion_timestamp.is_some() {
+    // Without a kubelet, the deletion of the pod would never be completed.
+    if has_no_kubelet && p.metadata.deletion_timestamp.is_some() {
         return Some(default_period);
     }
     match toleration_for(p, taint) {

@@ -15,7 +15,7 @@ use crate::pod;
 /// Returns since when this leader has kept new pods off a node because of its self-test.
 pub(crate) fn failing_since(node: &Node, cx: &ReconcileContext<'_>) -> Option<Instant> {
     failed_self_test(node)?;
-    cx.cluster.heartbeats.get(node_name(node))?.taints_first_seen.get(NOT_READY_TAINT).copied()
+    cx.cluster.heartbeats.get(node_name(node))?.tainted_since(NOT_READY_TAINT, NO_SCHEDULE)
 }
 
 pub(super) fn evacuate_node(

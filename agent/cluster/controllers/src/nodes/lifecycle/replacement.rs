@@ -43,7 +43,8 @@ impl<'a> ReplacementFinder<'a> {
 
     fn list_candidates(&self, p: &Pod) -> Vec<&'a str> {
         let cluster = self.cx.cluster;
-        if !is_replaced_by_controller(p, None, cluster) {
+        let is_leftover = pod::is_pod_finished(p) && p.metadata.deletion_timestamp.is_none();
+        if is_leftover || !is_replaced_by_controller(p, None, cluster) {
             return Vec::new();
         }
         let is_candidate = |node: &&Node| {

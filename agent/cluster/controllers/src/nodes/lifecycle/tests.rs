@@ -414,3 +414,39 @@ fn tolerations_do_not_expire_while_no_node_is_ready() {
         );
     }
 }
+
+#[test]
+fn toleration_period_begins_with_the_effect_no_execute() {
+    let mut fixture = NodeFixture::new();
+    fixture.sim.edit::<Pod>("d", "plain", |p| {
+        p["spec"]["tolerations"] = json!([{"key": "k", "operator": "Exists", "tolerationSeconds": 60}]);
+    });
+    for (second, effect) in [(1, "NoSchedule"), (100, "NoExecute"), (160, "NoExecute")] {
+        fixture.sim.edit::<Node>("", "n1", |n| n["spec"]["taints"] = json!([{"key": "k", "effect": effect}]));
+        fixture.renew_lease("n1", second);
+        fixture.reconcile_until_idle(second);
+        let pod = fixture.sim.get::<Pod>("d", "plain").unwrap();
+        assert_eq!(pod.metadata.deletion_timestamp.is_some(), second == 160);
+    }
+}
+
+#[test]
+fn finished_pod_leaves_a_silent_node_after_five_minutes() {
+    let mut fixture = NodeFixture::new();
+    fixture.sim.edit::<Pod>("d", "plain", |p| p["status"] = json!({"phase": "Succeeded"}));
+    fixture.run_with_healthy_second_node(1..=300);
+    assert_eq!(fixture.pod_names(), ["daemon", "plain"]);
+    fixture.run_with_healthy_second_node(301..=320);
+    assert_eq!(fixture.pod_names(), ["daemon"]);
+}
+
+#[test]
+fn pods_of_an_unready_node_that_is_out_of_service_are_removed_at_once() {
+    let mut fixture = NodeFixture::new();
+    fixture.sim.edit::<Node>("", "n1", |node| {
+        node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
+        node["status"]["conditions"][0]["status"] = json!("False");
+    });
+    fixture.run_with_healthy_second_node(1..=1);
+    assert_eq!(fixture.pod_names(), ["daemon"]);
+}

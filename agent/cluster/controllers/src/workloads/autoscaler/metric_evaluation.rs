@@ -244,7 +244,7 @@ pub(super) fn select_metric(
             }
         }
     }
-    report.status.current_metrics = demanded.is_some().then_some(statuses);
+    report.status.current_metrics = Some(statuses);
     let demanded = demanded.filter(|demanded| failure_count == 0 || demanded.replicas >= current_replicas);
     match (&demanded, first_failure) {
         (Some(DemandedReplicas { metric, .. }), _) => {

@@ -122,6 +122,7 @@ impl AutoscalerSync<'_> {
                     format!("the HPA controller was unable to get the target's current scale: {error}");
                 report.set_condition(ABLE_TO_SCALE, false, "FailedGetScale", message);
                 report.record_warning("FailedGetScale", error.to_string());
+                report.status.current_metrics.clone_from(&state.status.current_metrics);
             }
         }
         self.write_status(state, report).await;
@@ -135,7 +136,7 @@ impl AutoscalerSync<'_> {
         report: &mut SyncReport<'_>,
     ) {
         history.record_initial_size(target.replicas, Instant::now());
-        report.status.current_replicas = Some(target.replicas);
+        report.status.current_replicas = Some(target.replicas).filter(|replicas| *replicas > 0);
         if target.replicas == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             report.set_condition(SCALING_ACTIVE, false, "ScalingDisabled", message);

@@ -24,6 +24,7 @@ fn select(results: Vec<Result<EvaluatedMetric, AutoscalerError>>) -> (Option<i32
     let mut report = SyncReport::new(&autoscaler, last_status, Time(Timestamp::UNIX_EPOCH));
     let metrics = autoscaler.spec.metrics.as_deref().unwrap();
     let demanded = select_metric(metrics, results, 5, &mut report);
+    assert_eq!(report.status.current_metrics.unwrap().len(), 2, "a failed metric keeps its place");
     let condition = report.status.conditions.unwrap().remove(0);
     assert_eq!((condition.type_.as_str(), condition.status == "True"), ("ScalingActive", demanded.is_some()));
     let events = report.events.iter().map(|event| format!("{}: {}", event.reason, event.message)).collect();
