@@ -6,6 +6,7 @@
 mod attributes;
 mod certificates;
 mod default_classes;
+mod default_tolerations;
 mod expressions;
 mod limit_ranger;
 mod mutation;
@@ -25,6 +26,7 @@ mod webhooks;
 
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub(crate) use default_classes::unserved_ingress_warning;
+pub(crate) use default_tolerations::preserve_default_tolerations;
 pub(crate) use mutation::MutationRequest;
 
 use crate::request::RequestContext;
@@ -40,9 +42,6 @@ use store::KvWrite;
 
 /// Names of upstream's admission plugins, which `--disable-admission` accepts. Some have no counterpart here:
 /// disabling them has no effect, so that command lines written for upstream work.
-///
-/// `DefaultTolerationSeconds` is left out on purpose. Its tolerations would keep pods on a dead node for five
-/// minutes, whereas those that another node can take are evicted within seconds here.
 pub const ADMISSION_PLUGINS: &[&str] = &[
     "CertificateApproval",
     "CertificateSigning",
@@ -86,6 +85,7 @@ fn ordered_plugins(
         ("NodeRestriction", Box::new(node_restriction::NodeRestriction)),
         ("PodSecurity", Box::new(pod_security::PodSecurity)),
         ("Priority", Box::new(priority::PodPriority)),
+        ("DefaultTolerationSeconds", Box::new(default_tolerations::DefaultTolerationSeconds)),
         ("DefaultStorageClass", Box::new(default_classes::DefaultStorageClass)),
         ("PersistentVolumeClaimResize", Box::new(default_classes::PersistentVolumeClaimResize)),
         ("StorageObjectInUseProtection", Box::new(storage_protection::StorageObjectInUseProtection)),

@@ -36,6 +36,10 @@ const CLOCK_SKEW_SECONDS: i64 = 60;
 const MIN_TOKEN_SECONDS: i64 = 600;
 const MAX_TOKEN_SECONDS: i64 = 1 << 32;
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
+/// The lifetime in the token volume that each pod gets. As upstream, the odd number marks the token for an extension.
+pub(crate) const POD_TOKEN_SECONDS: i64 = 3607;
+/// Many programs read their token only once. The token still ends with its pod.
+const EXTENDED_POD_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 const MAX_AUDIENCES: usize = 32;
 
 /// Why a token is rejected. Clients see the message in a TokenReview.
@@ -160,7 +164,15 @@ impl ServiceAccountTokens {
         let mut kubernetes_claims =
             json!({"namespace": namespace, "serviceaccount": name_and_uid(service_account)});
         bound_object.add_claims(&mut kubernetes_claims);
-        let claims = json!({"aud": audiences, "exp": now + seconds, "iat": now, "iss": self.issuer,
+        let mut expiration = now + seconds;
+        // Other audiences may not check that the pod exists. The response keeps the requested time, from which kubelets
+        // derive the next renewal and the difference between the clocks.
+        if pod.is_some() && seconds == POD_TOKEN_SECONDS && audiences.iter().all(|name| *name == self.issuer)
+        {
+            kubernetes_claims["warnafter"] = expiration.into();
+            expiration = now + EXTENDED_POD_TOKEN_SECONDS;
+        }
+        let claims = json!({"aud": audiences, "exp": expiration, "iat": now, "iss": self.issuer,
             "jti": object::new_uid(), "kubernetes.io": kubernetes_claims, "nbf": now, "sub": service_account_username(namespace, account)});
         let token = self.load_signer()?.sign(&claims)?;
         (token_request["kind"], token_request["apiVersion"]) =

@@ -21,7 +21,7 @@ pub(crate) use record::{
 pub(crate) use record_cache::RecordCache;
 pub(crate) use review_kinds::{BINDINGS_RESOURCE, REVIEWS, ReviewKind, review_descriptors};
 pub use write_limits::CONTROLLER_USER;
-pub(crate) use write_limits::WriteKind;
+pub(crate) use write_limits::{WriteKind, is_system_user};
 
 use crate::request::{RequestContext, record_change};
 use crate::status::{Result, Status};

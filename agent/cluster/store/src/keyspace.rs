@@ -17,6 +17,8 @@ use crate::wire::KeyspaceSnapshot;
 
 /// Past events of any age may use [`WatchLimits::max_bytes`] divided by this number.
 const RETAINED_HISTORY_DIVISOR: usize = 8;
+/// Limits the memory for collections that no longer exist, such as the kinds of deleted definitions.
+const MAX_COMPACTED_COLLECTIONS: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WatchLimits {
@@ -54,7 +56,7 @@ struct KeyspaceState {
 
 impl Keyspace {
     pub(crate) fn new(revision: Revision, limits: WatchLimits) -> Arc<Self> {
-        let history = WatchHistory { compacted_revision: revision, ..WatchHistory::default() };
+        let history = WatchHistory::new(revision);
         let inner = KeyspaceState {
             records: BTreeMap::new(),
             used_bytes: 0,
@@ -132,7 +134,7 @@ impl Keyspace {
     pub(crate) fn restore(&self, snapshot: KeyspaceSnapshot) {
         let mut inner = self.inner.write();
         inner.watchers = WatcherGroup::default();
-        inner.history = WatchHistory { compacted_revision: snapshot.revision, ..WatchHistory::default() };
+        inner.history = WatchHistory::new(snapshot.revision);
         inner.revision = snapshot.revision;
         inner.records = snapshot.records.into_iter().map(|r| (Arc::clone(&r.key), r)).collect();
         inner.used_bytes = inner.records.values().map(|r| record_size(&r.key, &r.value)).sum();
@@ -273,11 +275,20 @@ struct WatchHistory {
     bytes: usize,
     /// Events up to this revision may have been removed.
     compacted_revision: Revision,
+    /// The newest removed event of each collection. A client without bookmarks resumes its watch at the last event that
+    /// it got, which must not expire because of writes to other kinds.
+    compacted_collections: HashMap<Box<str>, Revision>,
+    /// `compacted_collections` covers all removed events after this revision.
+    collections_known_since: Revision,
     /// The revision at the last [`Keyspace::compact_history`].
     next_expired_revision: Revision,
 }
 
 impl WatchHistory {
+    fn new(revision: Revision) -> Self {
+        Self { compacted_revision: revision, collections_known_since: revision, ..Self::default() }
+    }
+
     fn push_event(&mut self, event: Arc<KvEvent>, limits: &WatchLimits) {
         self.bytes += event_size(&event);
         self.events.push_back(event);
@@ -291,6 +302,13 @@ impl WatchHistory {
             let Some(oldest_event) = self.events.pop_front() else { break };
             self.bytes -= event_size(&oldest_event);
             self.compacted_revision = oldest_event.revision;
+            if let Some(collection) = collection_prefix(&oldest_event.key) {
+                self.compacted_collections.insert(collection.into(), oldest_event.revision);
+            }
+            if self.compacted_collections.len() > MAX_COMPACTED_COLLECTIONS {
+                self.compacted_collections.clear();
+                self.collections_known_since = oldest_event.revision;
+            }
         }
     }
 
@@ -299,11 +317,12 @@ impl WatchHistory {
         prefix: &str,
         after_revision: Revision,
     ) -> Result<VecDeque<Arc<KvEvent>>, CompactedError> {
-        Ok(self
-            .events_after(after_revision)?
-            .filter(|event| event.key.starts_with(prefix))
-            .cloned()
-            .collect())
+        let has_all_events = collection_prefix(prefix).is_some_and(|collection| {
+            after_revision
+                >= *self.compacted_collections.get(collection).unwrap_or(&self.collections_known_since)
+        });
+        let start = if has_all_events { after_revision.max(self.compacted_revision) } else { after_revision };
+        Ok(self.events_after(start)?.filter(|event| event.key.starts_with(prefix)).cloned().collect())
     }
 
     fn events_after(
@@ -316,6 +335,11 @@ impl WatchHistory {
         let start = self.events.partition_point(|event| event.revision <= after_revision);
         Ok(self.events.range(start..))
     }
+}
+
+/// Returns the first three segments of a key, such as `/registry/core/pods/`.
+fn collection_prefix(key: &str) -> Option<&str> {
+    key.get(..=key.match_indices('/').nth(3)?.0)
 }
 
 /// Estimates the memory that an event uses.

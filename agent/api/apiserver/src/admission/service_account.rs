@@ -8,14 +8,14 @@ use store::{KvWrite, Precondition};
 
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, generate_name, map_field_mut, new_uid, str_at, timestamp_after};
-use crate::service_account_tokens::{ServiceAccountTokens, is_pending_token_secret, is_token_secret};
+use crate::service_account_tokens::{
+    POD_TOKEN_SECONDS, ServiceAccountTokens, is_pending_token_secret, is_token_secret,
+};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, encode_object, storage_key};
 
 /// Client libraries expect the token in this directory.
 const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Upstream's value. The kubelet renews the token long before it expires.
-const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 
 pub(super) struct ServiceAccountAdmission;
 
@@ -139,7 +139,7 @@ fn mount_token(pod: &mut Value, suffix: &str) {
 
 fn token_volume(name: &str) -> Value {
     json!({"name": name, "projected": {"defaultMode": 0o644, "sources": [
-        {"serviceAccountToken": {"expirationSeconds": TOKEN_EXPIRATION_SECONDS, "path": "token"}},
+        {"serviceAccountToken": {"expirationSeconds": POD_TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
     ]}})

@@ -15,6 +15,7 @@ use admission_review::{WebhookError, WebhookResponse};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use resources::cel::{CelValue, CostBudget};
+use resources::encoding::zero_fields::apply_json_patch_with_zero_fields;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -259,8 +260,7 @@ impl<'v> WebhookInvocation<'v> {
             );
             return Err(Status::internal_error(message));
         };
-        let mut next = object.clone();
-        resources::patch::apply_json_patch(&mut next, patch).map_err(Status::internal_error)?;
+        let mut next = apply_json_patch_with_zero_fields(object, patch).map_err(Status::internal_error)?;
         if !next.is_object() || !next["metadata"].is_object() && request.object_gvk.is_none() {
             return Err(Status::internal_error("the patched document is not an object"));
         }

@@ -131,7 +131,7 @@ impl RequestHandler {
         projection: Option<NodeProjection>,
     ) -> Result<Response<Body>> {
         let kind = context.target.kind.clone();
-        let format = ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?;
+        let format = ResponseFormat::negotiate_for_resource(context, request.headers())?;
         match context.verb {
             verb if !kind.verbs().contains(&verb) => Err(Status::method_not_allowed()),
             "get" if kind.computed => {
@@ -211,7 +211,7 @@ impl RequestHandler {
             }
             _ => {}
         }
-        let format = ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?;
+        let format = ResponseFormat::negotiate_for_resource(context, request.headers())?;
         match (subresource, request.method().clone()) {
             (
                 Subresource::Status

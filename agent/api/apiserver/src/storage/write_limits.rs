@@ -5,10 +5,16 @@ use parking_lot::Mutex;
 use store::{CommitError, DiskSpace, Kv, KvWrite, Revision, StoreSpace, Txn, record_size};
 use tokio::sync::Semaphore;
 
+use crate::authorization::User;
 use crate::request::RequestContext;
 
 /// The user of the controllers and the scheduler.
 pub const CONTROLLER_USER: &str = "system:bramble";
+
+/// Whether a user is a component of the agent, on the leader or on another node.
+pub(crate) fn is_system_user(user: &User) -> bool {
+    user.name == CONTROLLER_USER || user.node_name().is_some()
+}
 /// Larger additions to an existing object count as new data.
 const MAX_MAINTENANCE_GROWTH_BYTES: i64 = 16 << 10;
 /// Maintenance may exceed the quota by the quota divided by this number.
@@ -33,7 +39,7 @@ impl WritePriority {
     /// `growth` is the number of bytes that the write adds to the store.
     fn of_write(context: &RequestContext, change: WriteKind, growth: i64) -> Self {
         let (target, user) = (&context.target, &context.user);
-        let is_system = user.name == CONTROLLER_USER || user.node_name().is_some();
+        let is_system = is_system_user(user);
         let is_small = growth <= MAX_MAINTENANCE_GROWTH_BYTES;
         let is_small_update = change == WriteKind::Update && is_small;
         let resource = (&*target.kind.group, &*target.kind.plural);

@@ -15,7 +15,7 @@ use crate::authorization::{User, check_privilege_escalation};
 use crate::object::{array_at, generate_name, metadata_mut, object_name, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
-use crate::storage::{CONTROLLER_USER, WriteKind, storage_key};
+use crate::storage::{WriteKind, is_system_user, storage_key};
 
 /// How often a write is retried if another request changes the same keys.
 const MAX_CREATE_ATTEMPTS: usize = 64;
@@ -160,7 +160,7 @@ impl ResourceVerbs {
 
 /// Whether a built-in controller creates the object from a stored template, or a kubelet from the file of a static pod.
 fn is_from_template_or_file(user: &User, object: &Value) -> bool {
-    (user.name == CONTROLLER_USER || user.node_name().is_some())
+    is_system_user(user)
         && array_at(object, "/metadata/ownerReferences").iter().any(|owner| owner["controller"] == true)
 }
 

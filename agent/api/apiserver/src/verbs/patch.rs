@@ -2,6 +2,7 @@
 //! `apply`.
 
 use resources::KindDescriptor;
+use resources::encoding::zero_fields::apply_json_patch_with_zero_fields;
 use resources::patch::PatchError;
 use serde_json::Value;
 
@@ -38,11 +39,13 @@ impl PatchType {
 
     /// Returns the patched document.
     pub fn apply_to(self, kind: &KindDescriptor, old: &Value, patch: &Value) -> Result<Value> {
-        let mut new = old.clone();
         let result = match self {
-            Self::Json => resources::patch::apply_json_patch(&mut new, patch),
+            Self::Json => apply_json_patch_with_zero_fields(old, patch),
             // `Apply` gets here only for a Scale, which has no lists. `update_scale` checks for conflicts.
-            Self::Merge | Self::Apply => resources::patch::apply_merge_patch(&mut new, patch),
+            Self::Merge | Self::Apply => {
+                let mut new = old.clone();
+                resources::patch::apply_merge_patch(&mut new, patch).map(|()| new)
+            }
             // Nothing defines how lists of a custom kind are merged.
             Self::Strategic if kind.custom_version().is_some() => {
                 return Err(Status::unsupported_media_type(
@@ -50,11 +53,14 @@ impl PatchType {
                      application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml",
                 ));
             }
-            Self::Strategic => resources::patch::apply_strategic_merge_patch(kind, &mut new, patch),
+            Self::Strategic => {
+                let mut new = old.clone();
+                resources::patch::apply_strategic_merge_patch(kind, &mut new, patch).map(|()| new)
+            }
         };
         match result {
-            Ok(()) if !new.is_object() => Err(Status::bad_request("the patched document is not an object")),
-            Ok(()) => Ok(new),
+            Ok(new) if !new.is_object() => Err(Status::bad_request("the patched document is not an object")),
+            Ok(new) => Ok(new),
             Err(error @ (PatchError::NotApplicable(_) | PatchError::InvalidOperation(_))) => {
                 Err(Status::unprocessable(error.to_string()))
             }

@@ -5,6 +5,7 @@ use resources::{KindDescriptor, StatusCause, Subresource};
 use serde_json::Value;
 
 use super::certificate_requests::{keep_only_condition_changes, restore_approval_conditions};
+use crate::admission::preserve_default_tolerations;
 use crate::object::{self, finalizers, is_deleting, metadata_mut, object_name, str_at};
 use crate::request::ResourceTarget;
 use crate::status::{Result, Status};
@@ -183,6 +184,7 @@ pub(super) fn prepare_for_update(
     }
     if kind.is_served_at("", "v1", "pods") {
         preserve_pod_priority(old, new);
+        preserve_default_tolerations(old, new);
     }
     if part != ObjectPart::Everything {
         kind.prepare_for_update(new, old);

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use resources::StatusCause;
+use resources::encoding::zero_fields::remove_added_zero_fields;
 use serde_json::Value;
 use store::{CommitError, KvWrite, Precondition};
 
@@ -16,7 +17,7 @@ use crate::authorization::check_privilege_escalation;
 use crate::object::{is_deleting, metadata_mut, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
-use crate::storage::{WriteKind, decode_record, stored_api_version};
+use crate::storage::{WriteKind, decode_record, is_system_user, stored_api_version};
 
 /// How often an update is retried if another request changes the same keys.
 const MAX_UPDATE_ATTEMPTS: usize = 64;
@@ -73,6 +74,9 @@ impl ResourceVerbs {
             kind.set_defaults(&mut old);
             self.admission.authorize_update(context, &old)?;
             let mut new = make(&old)?;
+            if !is_system_user(&context.user) {
+                remove_added_zero_fields(&old, &mut new);
+            }
             resources::validation::normalization::restore_stored_zeros(&old, &mut new);
             let managed_fields = metadata_mut(&mut new).remove("managedFields");
             prepare_for_update(kind, part, &old, &mut new)?;

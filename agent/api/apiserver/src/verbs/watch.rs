@@ -151,6 +151,10 @@ impl ObjectWatch {
         Ok(Some(ObjectChange { event_type, record, revision: event.revision }))
     }
 
+    pub fn current_store_revision(&self) -> Revision {
+        self.storage.store_for_kind(&self.kind).revision()
+    }
+
     /// Returns the revision up to which all events were returned. Bookmarks contain it.
     pub fn progress_revision(&self) -> Revision {
         self.watch.progress_revision()

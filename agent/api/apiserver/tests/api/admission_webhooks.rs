@@ -150,12 +150,12 @@ fn deny_response(status: Value) -> Value {
     json!({"allowed": false, "status": status})
 }
 
-fn patch_response(patch: Value) -> Value {
+pub(super) fn patch_response(patch: Value) -> Value {
     json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())})
 }
 
 impl TestApiServer {
-    async fn create_mutating_webhook(&self, configuration: Value) -> Value {
+    pub(super) async fn create_mutating_webhook(&self, configuration: Value) -> Value {
         self.create_object(&format!("{ADMISSION_API_PATH}/mutatingwebhookconfigurations"), configuration)
             .await
     }

@@ -13,6 +13,7 @@ mod autoscaling;
 mod client_compatibility;
 mod crd_conversion;
 mod custom_resources;
+mod default_tolerations;
 mod deletion;
 mod fuzz;
 mod health_endpoints;
@@ -49,6 +50,7 @@ mod watch_progress;
 mod watch_stress;
 mod watches;
 mod websockets;
+mod zero_fields;
 
 use apiserver::{ApiServer, ApiServerConfig, BidirectionalStream, KubeletConnector, User};
 use axum::body::Body;
@@ -118,7 +120,8 @@ impl TestApiServer {
     fn run_controllers(&self) -> DropGuard {
         let config = controllers::ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443);
         let shutdown = CancellationToken::new();
-        let client = self.api.in_process_client(User::admin());
+        let user = User { name: apiserver::CONTROLLER_USER.into(), ..User::admin() };
+        let client = self.api.in_process_client(user);
         let [pods] = controllers::watch_pods(client.clone());
         tokio::spawn(controllers::run(config, client, pods, shutdown.clone()));
         shutdown.drop_guard()

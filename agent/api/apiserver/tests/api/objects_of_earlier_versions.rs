@@ -8,7 +8,7 @@ const ADMISSION_API_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
 
 impl TestApiServer {
     /// Changes an object directly in the store.
-    async fn edit_stored_object(&self, key: &str, edit: impl FnOnce(&mut Value)) {
+    pub(super) async fn edit_stored_object(&self, key: &str, edit: impl FnOnce(&mut Value)) {
         let mut object: Value = serde_json::from_slice(&self.durable_store.get(key).unwrap().value).unwrap();
         edit(&mut object);
         let value = Some(object.to_string().into());

@@ -1,6 +1,8 @@
 //! Tests of service accounts and the lifetime of their tokens.
 
 use super::*;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use resources::values::time::parse_rfc3339;
 
 const SERVICE_ACCOUNTS_PATH: &str = "/api/v1/namespaces/default/serviceaccounts";
 
@@ -71,12 +73,41 @@ async fn pod_mounts_the_token_of_its_service_account() {
 }
 
 #[tokio::test]
+async fn only_the_default_token_of_a_pod_is_extended_to_a_year() {
+    let server = TestApiServer::new().await;
+    let pod = create_pod_on_node(&server, "web", "n1").await;
+    let seconds =
+        &pod["spec"]["volumes"][0]["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"];
+    let reference = json!({"kind": "Pod", "apiVersion": "v1", "name": "web"});
+    for (spec, lifetime) in [
+        (json!({"expirationSeconds": seconds, "boundObjectRef": reference}), 365 * 24 * 3600),
+        (json!({"expirationSeconds": seconds, "boundObjectRef": reference, "audiences": ["vault"]}), 3607),
+        (json!({"expirationSeconds": 3600, "boundObjectRef": reference}), 3600),
+        (json!({"expirationSeconds": seconds}), 3607),
+    ] {
+        let response = server
+            .create_object(&format!("{SERVICE_ACCOUNTS_PATH}/default/token"), json!({"spec": spec}))
+            .await;
+        let token = json_string(&response["status"]["token"]);
+        let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1).unwrap()).unwrap();
+        let claims: Value = serde_json::from_slice(&claims).unwrap();
+        let issue_time = claims["iat"].as_i64().unwrap();
+        assert_eq!(claims["exp"], issue_time + lifetime, "{spec}");
+        // A kubelet would take a later time for a wrong clock, and renew the token every five minutes.
+        let reported_time = parse_rfc3339(&json_string(&response["status"]["expirationTimestamp"])).unwrap();
+        assert!((3600..3660).contains(&(reported_time - issue_time)), "{spec}");
+    }
+}
+
+#[tokio::test]
 async fn token_is_invalid_after_its_pod_was_deleted() {
     let server = TestApiServer::new().await;
     let web = create_pod_on_node(&server, "web", "n1").await;
     let pod_reference =
         json!({"kind": "Pod", "apiVersion": "v1", "name": "web", "uid": web["metadata"]["uid"]});
-    let token = server.create_token("default", json!({"boundObjectRef": pod_reference})).await;
+    let token = server
+        .create_token("default", json!({"boundObjectRef": pod_reference, "expirationSeconds": 3607}))
+        .await;
     let review_status = server.review_token(&token, Value::Null).await;
     assert_eq!(review_status["authenticated"], true, "{review_status}");
     assert_eq!(review_status["user"]["username"], "system:serviceaccount:default:default");

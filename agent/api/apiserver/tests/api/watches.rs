@@ -182,6 +182,28 @@ async fn watch_from_a_compacted_revision_reports_expired() {
 }
 
 #[tokio::test]
+async fn watch_of_a_quiet_kind_resumes_after_many_writes_to_other_kinds() {
+    let server = TestApiServer::with_kubelet_connector(Arc::new(UnreachableKubelets), 8).await;
+    let mut paths = Vec::new();
+    for name in ["first", "second"] {
+        let version = json_string(
+            &server.create_object(PODS_PATH, pod_manifest(name)).await["metadata"]["resourceVersion"],
+        );
+        paths.push(format!("{PODS_PATH}?watch=true&resourceVersion={version}"));
+    }
+    for i in 0..20 {
+        server.create_object(CONFIG_MAPS_PATH, config_map_manifest(&format!("m{i}"), "1")).await;
+    }
+    server.create_object(PODS_PATH, pod_manifest("third")).await;
+    assert_eq!(
+        server.watch(&paths[0]).await.expect_error_event().await.0,
+        410,
+        "the second pod would be missed"
+    );
+    assert_eq!(server.watch(&paths[1]).await.next_type_and_name().await, type_and_name("ADDED", "third"));
+}
+
+#[tokio::test]
 async fn a_lease_watch_from_before_a_leader_change_is_expired() {
     let (old_server, new_server) = (TestApiServer::new().await, TestApiServer::new().await);
     let leases = "/apis/coordination.k8s.io/v1/leases";

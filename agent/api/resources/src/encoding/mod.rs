@@ -7,3 +7,4 @@ pub(crate) mod json;
 pub mod object_text;
 pub mod protobuf;
 pub mod yaml;
+pub mod zero_fields;

@@ -14,7 +14,7 @@ use super::workload::{
 };
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{
-    default_status_counters, ensure_spec, set_default, set_default_if_absent, str_at,
+    default_status_counters, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
 };
 use crate::validation::status_causes::{StatusCauses, invalid_value, required_value, unsupported_value};
 use crate::{BuiltinKind, Subresource};
@@ -53,8 +53,38 @@ pub const DAEMON_SET: BuiltinKind = BuiltinKind {
         STATUS_COUNTERS_RULE,
     ],
     generation_field: "spec",
+    prepare_for_create: |daemon_set| {
+        let generation = template_generation(daemon_set).unwrap_or(1).max(1);
+        set_template_generation(daemon_set, generation);
+    },
+    prepare_for_update: update_template_generation,
     ..BASE_KIND
 };
+
+/// Each DaemonSet has this annotation upstream, so JSON patches add to `/metadata/annotations` without creating the map.
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
+
+fn template_generation(daemon_set: &Value) -> Option<i64> {
+    daemon_set["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION].as_str()?.parse().ok()
+}
+
+fn set_template_generation(daemon_set: &mut Value, generation: i64) {
+    let metadata = daemon_set.as_object_mut().and_then(|fields| ensure_object(fields, "metadata"));
+    if let Some(annotations) = metadata.and_then(|metadata| ensure_object(metadata, "annotations")) {
+        annotations.insert(TEMPLATE_GENERATION_ANNOTATION.to_owned(), generation.to_string().into());
+    }
+}
+
+/// A DaemonSet of an earlier version gets the annotation with the next change of its template.
+fn update_template_generation(new: &mut Value, old: &Value) {
+    set_daemon_set_defaults(new);
+    let generation = template_generation(old);
+    if new["spec"]["template"] != old["spec"]["template"] {
+        set_template_generation(new, generation.unwrap_or(1).saturating_add(1));
+    } else if let Some(generation) = generation {
+        set_template_generation(new, generation);
+    }
+}
 
 fn set_daemon_set_defaults(object: &mut Value) {
     if let Some(spec) = ensure_spec(object) {

@@ -4,6 +4,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use resources::apply::{MergeSchema, merge_apply_configuration};
 use resources::cel::CostBudget;
+use resources::encoding::zero_fields::apply_json_patch_with_zero_fields;
 use serde_json::Value;
 
 use super::{CompiledPolicy, PolicyInvocation, load_policies, match_constraints};
@@ -160,10 +161,8 @@ impl PolicyInvocation<'_> {
     ) -> std::result::Result<Value, PolicyError> {
         let kind = self.request.kind;
         let mut next = if str_at(mutation, "/patchType") == "JSONPatch" {
-            let mut next = object.clone();
-            resources::patch::apply_json_patch(&mut next, result)
-                .map_err(|error| PolicyError::NotApplicable(error.to_string()))?;
-            next
+            apply_json_patch_with_zero_fields(object, result)
+                .map_err(|error| PolicyError::NotApplicable(error.to_string()))?
         } else {
             let schema = match self.request.object_gvk {
                 Some([group, version, kind]) => {

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use resources::KindDescriptor;
+use resources::encoding::zero_fields::with_zero_fields;
 use serde_json::{Value, json};
 
 use crate::admission::AdmissionAttributes;
@@ -48,8 +49,9 @@ pub(super) fn build_admission_review(
     if let Some(fields) = request.as_object_mut() {
         fields.retain(|_, value| value != "");
         fields.insert("uid".into(), uid.into());
-        fields.insert("object".into(), attributes.object.cloned().unwrap_or_default());
-        fields.insert("oldObject".into(), attributes.old_object.cloned().unwrap_or_default());
+        for (name, object) in [("object", attributes.object), ("oldObject", attributes.old_object)] {
+            fields.insert(name.into(), object.map(with_zero_fields).unwrap_or_default().into_owned());
+        }
     }
     if let Some(user) = request["userInfo"].as_object_mut() {
         user.retain(|_, value| value != "" && *value != json!({}) && *value != json!([]));

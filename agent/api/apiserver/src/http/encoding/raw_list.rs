@@ -22,9 +22,7 @@ use crate::http::encoding::unread_responses::end_when_unread;
 use crate::object::str_at;
 use crate::processing_budget::{MAX_BYTES_WITHOUT_YIELD, ProcessingBudget};
 use crate::status::{Result, Status};
-use crate::storage::{
-    decode_record, is_stored_as_served, write_metadata_json, write_partial_object, write_record_json,
-};
+use crate::storage::{decode_record, is_stored_as_served, write_metadata_json, write_partial_object};
 
 /// A list that is encoded in chunks while the client reads it, so a slow client costs little memory.
 pub(in crate::http) struct RawList {
@@ -192,6 +190,7 @@ struct ItemEncoder {
     /// The part of each object that the list includes.
     include_object: IncludeObject,
     encoding: ItemEncoding,
+    format: ResponseFormat,
     /// The JSON of the last object. The buffer is reused.
     json: Vec<u8>,
     /// The fields of the last object that its row needed. Their memory is reused.
@@ -222,21 +221,30 @@ impl ItemEncoder {
             ItemEncoding::Json
         };
         let kind = Arc::clone(kind);
-        Ok(Self { kind, include_object, encoding, json: Vec::new(), row_fields: Value::Null })
+        Ok(Self {
+            kind,
+            include_object,
+            encoding,
+            format: *format,
+            json: Vec::new(),
+            row_fields: Value::Null,
+        })
     }
 
     fn encode_item(&mut self, record: &KvRecord, out: &mut Vec<u8>) -> Result<()> {
         self.json.clear();
         let result = match &self.encoding {
-            ItemEncoding::Json => return write_object(&self.kind, self.include_object, record, None, out),
+            ItemEncoding::Json => {
+                return write_object(&self.format, &self.kind, self.include_object, record, None, out);
+            }
             ItemEncoding::UntypedJson => {
-                write_object(&self.kind, self.include_object, record, None, &mut self.json)?;
+                write_object(&self.format, &self.kind, self.include_object, record, None, &mut self.json)?;
                 let invalid_object =
                     || Status::internal_error(format!("cannot decode stored object {}", record.key));
                 return write_without_type_meta(&self.json, out).ok_or_else(invalid_object);
             }
             ItemEncoding::Protobuf(encoder) => {
-                write_object(&self.kind, self.include_object, record, None, &mut self.json)?;
+                write_object(&self.format, &self.kind, self.include_object, record, None, &mut self.json)?;
                 encoder.encode_item(&self.json, out)
             }
             ItemEncoding::TableRow(encoder) => {
@@ -247,7 +255,14 @@ impl ItemEncoder {
                     self.row_fields = decode_record(&self.kind, record)?;
                     None
                 };
-                write_object(&self.kind, self.include_object, record, metadata, &mut self.json)?;
+                write_object(
+                    &self.format,
+                    &self.kind,
+                    self.include_object,
+                    record,
+                    metadata,
+                    &mut self.json,
+                )?;
                 encoder.encode_row(&self.kind, &self.row_fields, &self.json, out)
             }
         };
@@ -276,6 +291,7 @@ impl ItemEncoder {
 
 /// Appends a stored object, or a part of it, as JSON. `metadata` is its text if the caller knows it.
 fn write_object(
+    format: &ResponseFormat,
     kind: &KindDescriptor,
     include_object: IncludeObject,
     record: &KvRecord,
@@ -288,7 +304,7 @@ fn write_object(
             write_partial_object(metadata, record.mod_revision, out);
         }
         (IncludeObject::Metadata, None) => write_metadata_json(kind, record, record.mod_revision, out)?,
-        (IncludeObject::Object, _) => write_record_json(kind, record, record.mod_revision, out)?,
+        (IncludeObject::Object, _) => format.write_record(kind, record, record.mod_revision, out)?,
     }
     Ok(())
 }

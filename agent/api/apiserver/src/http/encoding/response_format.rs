@@ -1,5 +1,6 @@
 //! Encodes responses in the format that the client accepts.
 
+use std::borrow::Cow;
 use std::io::Write;
 
 use axum::body::Body;
@@ -8,6 +9,7 @@ use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use resources::KindDescriptor;
 use resources::encoding::protobuf;
+use resources::encoding::zero_fields::{insert_zero_fields, with_zero_fields};
 use resources::table::{IncludeObject, META_API_VERSION, build_table, to_partial_object_metadata};
 use serde_json::{Value, json};
 use store::{KvRecord, Revision};
@@ -15,11 +17,11 @@ use sys::unix_now;
 
 use super::field_order::OrderedJson;
 use crate::object::{self};
-use crate::request::QueryParams;
+use crate::request::{QueryParams, RequestContext};
 use crate::status::{Result, Status};
 use crate::storage::{
-    RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, is_stored_as_served, write_metadata_json,
-    write_record_json,
+    RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, is_stored_as_served, is_system_user,
+    write_metadata_json, write_record_json,
 };
 use crate::verbs::CreatedObject;
 
@@ -61,6 +63,8 @@ pub(in crate::http) struct ResponseFormat {
     /// The part of each object that the rows of a Table include.
     pub include: IncludeObject,
     pub gzip: bool,
+    /// Whether objects get the unset fields that Go always writes.
+    pub has_zero_fields: bool,
 }
 
 impl ResponseFormat {
@@ -71,6 +75,7 @@ impl ResponseFormat {
             encoding: ResponseEncoding::Json,
             include: IncludeObject::Metadata,
             gzip: false,
+            has_zero_fields: false,
         }
     }
 
@@ -107,18 +112,39 @@ impl ResponseFormat {
             encoding,
             include: IncludeObject::parse(query.get("includeObject").unwrap_or_default()),
             gzip: header_str(headers, header::ACCEPT_ENCODING).split(',').any(|name| name.trim() == "gzip"),
+            has_zero_fields: encoding != ResponseEncoding::Protobuf && view == ObjectView::Object,
         })
     }
 
-    /// Reads the requested format for objects of this kind.
-    pub fn negotiate_for_kind(
-        kind: &KindDescriptor,
-        headers: &HeaderMap,
-        query: &QueryParams,
-    ) -> Result<Self> {
+    /// Reads the requested format for the objects of a request.
+    pub fn negotiate_for_resource(context: &RequestContext, headers: &HeaderMap) -> Result<Self> {
+        let kind = &context.target.kind;
         let has_message = header_str(headers, header::ACCEPT).contains(PROTOBUF_MEDIA_TYPE)
             && protobuf::has_message(&kind.api_version(), &kind.kind);
-        Self::negotiate(headers, query, has_message)
+        let mut format = Self::negotiate(headers, &context.query, has_message)?;
+        // Controllers and kubelets hash templates, and compare what they read with what they wrote.
+        format.has_zero_fields &= !is_system_user(&context.user);
+        Ok(format)
+    }
+
+    /// Appends a stored object as compact JSON.
+    pub fn write_record(
+        &self,
+        kind: &KindDescriptor,
+        record: &KvRecord,
+        revision: Revision,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
+        let start = out.len();
+        write_record_json(kind, record, revision, out)?;
+        if self.has_zero_fields {
+            insert_zero_fields(&kind.api_version(), &kind.kind, out, start);
+        }
+        Ok(())
+    }
+
+    fn served_object<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
+        if self.has_zero_fields { with_zero_fields(object) } else { Cow::Borrowed(object) }
     }
 
     /// Converts an object to this format. `columns`: whether a Table has its column definitions.
@@ -218,7 +244,7 @@ impl ResponseFormat {
         record: &KvRecord,
     ) -> Result<Response<Body>> {
         let mut bytes = Vec::with_capacity(record.value.len() + RESOURCE_VERSION_OVERHEAD);
-        write_record_json(kind, record, record.mod_revision, &mut bytes)?;
+        self.write_record(kind, record, record.mod_revision, &mut bytes)?;
         bytes.push(b'\n');
         let mut response = empty_response(code, "application/json");
         self.set_body(&mut response, bytes);
@@ -235,10 +261,8 @@ impl ResponseFormat {
         columns: bool,
     ) -> Result<Bytes> {
         if self.encoding != ResponseEncoding::Json || self.view.is_table() {
-            return self.encode_event(
-                event_type,
-                &self.convert_object(kind, decode_record_at(kind, record, revision)?, columns),
-            );
+            let object = self.convert_object(kind, decode_record_at(kind, record, revision)?, columns);
+            return self.encode_event(event_type, &self.served_object(&object));
         }
         let mut line = Vec::new();
         line.extend(format!("{{\"type\":{event_type:?},\"object\":").bytes());
@@ -246,7 +270,7 @@ impl ResponseFormat {
             write_metadata_json(kind, record, revision, &mut line)?;
         } else {
             line.reserve_exact(record.value.len() + RESOURCE_VERSION_OVERHEAD);
-            write_record_json(kind, record, revision, &mut line)?;
+            self.write_record(kind, record, revision, &mut line)?;
         }
         line.extend(b"}\n");
         Ok(line.into())
@@ -267,7 +291,7 @@ impl ResponseFormat {
     }
 
     pub fn value_response(&self, code: StatusCode, value: &Value) -> Response<Body> {
-        match self.encode(value) {
+        match self.encode(&self.served_object(value)) {
             Ok((media_type, bytes)) => {
                 let mut response = empty_response(code, media_type);
                 self.set_body(&mut response, bytes);

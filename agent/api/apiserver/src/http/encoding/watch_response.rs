@@ -19,7 +19,7 @@ use crate::http::encoding::response_format::{ObjectView, ResponseFormat};
 use crate::http::encoding::unread_responses::{charged_chunk, end_when_unread};
 use crate::request::{PoolPermit, QueryParams, RequestAccount, RequestContext, ResourceVersionMatch};
 use crate::status::{Result, Status};
-use crate::storage::CONTROLLER_USER;
+use crate::storage::is_system_user;
 use crate::verbs::{ObjectWatch, ResourceVerbs, SelectionPredicate, WatchStart};
 
 /// How often an idle watch sends a bookmark with the current revision.
@@ -101,7 +101,7 @@ pub(in crate::http) async fn watch_response(
     let body = match verbs.watch(target, selection, params.start).await {
         Ok(watch) => {
             let user = &context.user;
-            let is_low_priority = user.name == CONTROLLER_USER || user.node_name().is_some();
+            let is_low_priority = is_system_user(user);
             let mut stream = WatchStream::new(
                 Arc::clone(kind),
                 format,
@@ -153,6 +153,9 @@ struct WatchStream {
     columns_sent: bool,
     /// In-process watchers are served last: they do most work per event and would delay external clients.
     is_low_priority: bool,
+    /// The store's revision when a watch of low priority last yielded. Earlier events do not yield again, because one
+    /// event for each round of a busy runtime would leave the controllers far behind.
+    yielded_revision: Revision,
     is_finished: bool,
 }
 
@@ -187,6 +190,7 @@ impl WatchStream {
             deadline: Instant::now() + params.timeout,
             columns_sent: false,
             is_low_priority,
+            yielded_revision: 0,
             is_finished: false,
         }
     }
@@ -256,7 +260,8 @@ impl WatchStream {
         };
         match next {
             WatchStep::Event(Some(event)) => {
-                if self.is_low_priority {
+                if self.is_low_priority && event.revision > self.yielded_revision {
+                    self.yielded_revision = self.watch.current_store_revision();
                     tokio::task::yield_now().await;
                 }
                 if let Err(status) = self.encode_change(event).await {
