@@ -9,40 +9,183 @@ drills! {
     fn clients() { DrillCluster::start("drill-clients", "--nodes 1") } run_side_by_side {
         policy_blocks_server => [ConnectionsFail],
         server_is_scaled_down => [ConnectionsFail],
+        policy_blocks_visitors => [ConnectionsFail],
+        policy_blocks_datagrams => [ConnectionsFail],
+        device_is_off => [ConnectionsFail],
+        name_of_other_namespace => [LookupsFail],
+        dead_name_server => [LookupsFail],
+        policy_forgets_dns => [LookupsFail],
     }
 
     #[ignore = "slow: hack/test --full"]
     fn links() { DrillCluster::start("drill-links", "--nodes 2") } run_in_turn {
+        forward_firewall => [PodsUnreachable],
+        wrong_mtu => [PodsUnreachable],
+        firewall_blocks_sites => [ConnectionsFail],
+        agent_restores_routing => [],
         lossy_link => [PacketLoss],
     }
 }
 
-/// The monitor also has failed attempts, but it still reaches its second server.
-fn cut_off_server(drill: &mut DrillRun<'_>, fault: &str, repair: &str) {
-    drill.deploy(Application::default());
-    drill.run(
-        "kubectl run other --image busybox --port 80 --expose -- httpd -f -h /etc
-        kubectl create deployment monitor --image busybox -- sh -c 'while sleep 1; do wget -qO- app; wget -qO- other/hosts; done'
-        kubectl create deployment client --image busybox -- sh -c 'while sleep 1; do wget -qO- app; done'
-        kubectl wait --for condition=Available deployment --all --timeout 120s",
-    );
-    drill.run(fault);
-    let repair = format!("kubectl -n {} {repair}", drill.namespace);
-    drill.can_do(PhysicalTask::CheckServer, move |cluster| drop(cluster.run(1, &repair)));
-    drill.wait_for_problem(ProblemKind::ConnectionsFail);
-    let problems = drill.repair_risk();
-    let objects: Vec<_> = problems.iter().map(|problem| (&*problem.key.kind, &*problem.key.name)).collect();
-    assert_eq!(objects, [("Deployment", "client")]);
+const DENY_POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny},
+    spec: {podSelector: {matchLabels: {app: app}}}}";
+
+/// Starts the Deployment `client`, which repeats a command. `$HOST` is `host`, and `fields` are added to the pod's spec.
+fn start_client(drill: &DrillRun<'_>, command: &str, host: &str, fields: &str) {
+    drill.apply(&format!(
+        "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: client}}, spec: {{selector: {{matchLabels: {{app: client}}}},
+          template: {{metadata: {{labels: {{app: client}}}}, spec: {{terminationGracePeriodSeconds: 1, containers: [{{name: main,
+            image: busybox, imagePullPolicy: IfNotPresent, env: [{{name: HOST, value: {host}}}],
+            command: [sh, -c, 'while sleep 2; do {command}; done']}}], {fields}}}}}}}}}"
+    ));
+    drill.run("kubectl rollout status deployment/client --timeout 180s");
 }
 
+#[track_caller]
+fn expect_text(drill: &mut DrillRun<'_>, kind: ProblemKind, text: &str) {
+    let problem = drill.wait_for_problem(kind);
+    assert!(problem.explanation.contains(text) || problem.next_step.contains(text), "{problem:?}");
+}
+
+/// The server has no probe on the node, so that only the client's attempts fail.
+fn start_server(drill: &DrillRun<'_>) {
+    drill.run(
+        "kubectl create deployment app --image busybox --port 80 -- httpd -f -h /etc
+        kubectl expose deployment app --type NodePort; kubectl rollout status deployment/app --timeout 180s",
+    );
+}
+
+fn unused_lan_address(drill: &DrillRun<'_>) -> String {
+    format!("{}250", drill.cluster.node_address(1).trim_end_matches(char::is_numeric))
+}
+
+fn probe_from_lan(drill: &mut DrillRun<'_>, curl_arguments: String) {
+    let command = format!("curl -fs --noproxy '*' --max-time 3 {curl_arguments}");
+    drill.probe(move |cluster| cluster.try_run("lan", &command).code == 0);
+}
+
+/// The client still reaches the API.
 fn policy_blocks_server(drill: &mut DrillRun<'_>) {
-    let fault = "echo '---\n{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny},
-        spec: {podSelector: {matchLabels: {app: app}}}}' | kubectl apply -f -";
-    cut_off_server(drill, fault, "delete networkpolicy deny");
+    start_server(drill);
+    start_client(drill, "wget -qO- $HOST/hosts; wget -qO- kubernetes.default:443", "app", "");
+    drill.apply(DENY_POLICY);
+    expect_text(drill, ProblemKind::ConnectionsFail, "port 80 of the Service policy-blocks-server/app");
+    drill.can_correct("Service", "app", "kubectl delete networkpolicy deny");
+    let problems = drill.repair_risk();
+    assert_eq!(problems.len(), 1, "{problems:?}");
 }
 
 fn server_is_scaled_down(drill: &mut DrillRun<'_>) {
-    cut_off_server(drill, "kubectl scale deployment app --replicas 0", "scale deployment app --replicas 1");
+    drill.run("kubectl create deployment app --image busybox --port 80 --replicas 0 -- httpd -f -h /etc; kubectl expose deployment app");
+    start_client(drill, "wget -qO- $HOST/hosts", "app", "");
+    expect_text(drill, ProblemKind::ConnectionsFail, "no ready endpoint");
+    drill.can_correct("Service", "app", "kubectl scale deployment app --replicas 1");
+    drill.repair_risk();
+}
+
+fn policy_blocks_visitors(drill: &mut DrillRun<'_>) {
+    start_server(drill);
+    let port = drill.run("kubectl get service app -o jsonpath='{.spec.ports[0].nodePort}'");
+    probe_from_lan(drill, format!("{}:{}/hosts", drill.cluster.node_address(1), port.trim()));
+    drill.apply(DENY_POLICY);
+    drill.can_correct("Service", "app", "kubectl delete networkpolicy deny");
+    drill.repair();
+}
+
+/// Nothing shows that datagrams arrive again, so the problem ends without a message.
+fn policy_blocks_datagrams(drill: &mut DrillRun<'_>) {
+    start_server(drill);
+    drill.run("kubectl expose deployment app --name log --protocol UDP --port 514");
+    drill.apply(DENY_POLICY);
+    start_client(drill, "timeout 1 nslookup a. $HOST:514", "log", "");
+    expect_text(drill, ProblemKind::ConnectionsFail, "UDP datagrams");
+}
+
+fn device_is_off(drill: &mut DrillRun<'_>) {
+    let slice = |address: &str| {
+        format!(
+            "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, ports: [{{name: \"\", port: 6443}}],
+              metadata: {{name: nas, labels: {{kubernetes.io/service-name: nas}}}}, endpoints: [{{addresses: [{address}]}}]}}"
+        )
+    };
+    drill.apply("{apiVersion: v1, kind: Service, metadata: {name: nas}, spec: {ports: [{port: 80}]}}");
+    drill.apply(&slice(&unused_lan_address(drill)));
+    start_client(drill, "wget -qO- $HOST", "nas", "");
+    expect_text(drill, ProblemKind::ConnectionsFail, "the server at the endpoint's address");
+    let repair = format!("echo '---\n{}' | kubectl apply -f -", slice(&drill.cluster.node_address(1)));
+    drill.can_correct("Service", "nas", &repair);
+    drill.repair_risk();
+}
+
+fn name_of_other_namespace(drill: &mut DrillRun<'_>) {
+    start_client(drill, "wget -qO- $HOST:443", "kubernetes", "");
+    expect_text(drill, ProblemKind::LookupsFail, "such as kubernetes.default");
+    drill.can_correct("Deployment", "client", "kubectl set env deployment/client HOST=kubernetes.default");
+    drill.repair_risk();
+}
+
+fn dead_name_server(drill: &mut DrillRun<'_>) {
+    let server = unused_lan_address(drill);
+    let fields = format!("dnsPolicy: None, dnsConfig: {{nameservers: [{server}]}}");
+    start_client(drill, "wget -qO- $HOST:443", "kubernetes.default", &fields);
+    expect_text(drill, ProblemKind::LookupsFail, &server);
+    let patch = r#"{"spec": {"template": {"spec": {"dnsPolicy": "ClusterFirst", "dnsConfig": null}}}}"#;
+    drill.can_correct("Deployment", "client", &format!("kubectl patch deployment client -p '{patch}'"));
+    drill.repair_risk();
+}
+
+fn policy_forgets_dns(drill: &mut DrillRun<'_>) {
+    start_client(drill, "nslookup $HOST", "kubernetes.default.svc.cluster.local", "");
+    drill.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+          spec: {podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 80}]}]}}",
+    );
+    expect_text(drill, ProblemKind::LookupsFail, "allow port 53");
+    let patch = r#"{"spec": {"egress": [{"ports": [{"port": 53, "protocol": "UDP"}]}]}}"#;
+    drill.can_correct("Deployment", "client", &format!("kubectl patch networkpolicy web -p '{patch}'"));
+    drill.repair_risk();
+}
+
+fn start_firewall(drill: &mut DrillRun<'_>, hook: &str, rule: &str) {
+    let chain = format!("add chain ip wall entry {{ type filter hook {hook} priority 0; }}");
+    drill.run_on(2, &format!("nft 'add table ip wall; {chain}; add rule ip wall entry {rule}'"));
+    drill.can_do(PhysicalTask::CheckNetwork, |cluster| {
+        drop(cluster.run(2, "nft 'add table ip wall; delete table ip wall'"))
+    });
+}
+
+fn forward_firewall(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().on_node(2));
+    start_firewall(drill, "forward", "drop");
+    expect_text(drill, ProblemKind::PodsUnreachable, "A firewall is active on node2.");
+    drill.repair();
+}
+
+fn wrong_mtu(drill: &mut DrillRun<'_>) {
+    drill.run_on(2, "ip link set eth0 mtu 1300");
+    drill.can_do(PhysicalTask::CheckNetwork, |cluster| drop(cluster.run(2, "ip link set eth0 mtu 1500")));
+    expect_text(drill, ProblemKind::PodsUnreachable, "Large packets");
+    drill.repair_risk();
+}
+
+fn firewall_blocks_sites(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_site());
+    probe_from_lan(drill, format!("-H 'Host: {}.test' {}", drill.namespace, drill.cluster.node_address(2)));
+    start_firewall(drill, "input", "iifname eth0 tcp dport 80 drop");
+    drill.repair_risk();
+}
+
+fn agent_restores_routing(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().on_node(2));
+    drill.run_on(
+        2,
+        "echo 0 > /proc/sys/net/ipv4/ip_forward; nft flush ruleset; ip route flush proto 98
+        ip route flush dev bramble0; ip link set bramble.svc down",
+    );
+    let url = format!("app.{}.svc.cluster.local.", drill.namespace);
+    for node in [1, 2] {
+        drill.cluster.wait_for_success(node, &format!("curl -fs --noproxy '*' --max-time 3 {url}"));
+    }
 }
 
 fn lossy_link(drill: &mut DrillRun<'_>) {

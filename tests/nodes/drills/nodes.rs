@@ -1,9 +1,10 @@
 //! Nodes that are lost, drained, removed or full, and clusters without a leader.
 
-use machine_monitor::ProblemKind;
+use machine_monitor::{OwnerInput, ProblemKind};
+use serde_json::json;
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
-use super::workloads::break_selector;
+use super::workloads::{break_pod, break_selector};
 
 drills! {
     fn power_cuts() { DrillCluster::start("drill-power", "--nodes 3") } run_in_turn {
@@ -21,12 +22,23 @@ drills! {
     #[ignore = "slow: hack/test --full"]
     fn moved_volumes() { DrillCluster::start("drill-moves", "--nodes 2 --disk 1G") } run_in_turn {
         full_disk => [DiskFull],
+        volume_on_wrong_node => [PodsFail],
         lasting_drain => [NodeCordoned],
     }
 
     #[ignore = "slow: hack/test --full"]
     fn one_of_three_cards_dies() { DrillCluster::start("drill-dead-card", "--nodes 3") } run_in_turn {
         dead_card => [NodeLost, NoSpareVoter],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn removed_nodes() { DrillCluster::start("drill-removed", "--nodes 3") } run_in_turn {
+        removed_node_returns => [MembershipLost],
+    }
+
+    #[ignore = "slow: hack/test --full"]
+    fn encrypted_pod_traffic() { DrillCluster::start("drill-encryption", "--nodes 2") } run_in_turn {
+        encryption_fails => [PodEncryption],
     }
 
     #[ignore = "slow: hack/test --full"]
@@ -72,6 +84,14 @@ fn lasting_drain(drill: &mut DrillRun<'_>) {
     forgotten_drain(drill);
 }
 
+fn volume_on_wrong_node(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume().on_node(2));
+    break_pod(drill, &json!({"nodeSelector": {"kubernetes.io/hostname": "node1"}}));
+    drill.knows(OwnerInput::NodeName, "node1");
+    drill.repair();
+    assert_eq!(drill.run("kubectl get pods -o jsonpath={.items[*].spec.nodeName}").trim(), "node1");
+}
+
 fn unplugged_cable(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default().with_volume().on_node(2));
     drill.node_actions(2, "--cut");
@@ -86,6 +106,43 @@ fn removed_node(drill: &mut DrillRun<'_>) {
     drill.run("kubectl delete node node2");
     drill.assert_problems_stay();
     drill.repair();
+}
+
+/// Only the removed node knows the fault, so the owner reads its list.
+fn removed_node_returns(drill: &mut DrillRun<'_>) {
+    let cluster = drill.cluster;
+    let (_, node) = cluster.two_followers();
+    drill.deploy(Application::default().with_volume().on_node(node));
+    drill.node_actions(node, "--kill");
+    cluster.wait_for_not_ready_node(1, node);
+    drill.run(&format!("kubectl delete node node{node}"));
+    cluster.wait_for_agent(1, "knows only one voter", |info| info.voters.len() == 1);
+    drill.node_actions(node, "--start");
+    *cluster.listing_node.lock() = Some(node);
+    drill.expect_no_message();
+    let problems = format!("{:?}", drill.repair_risk());
+    assert!(!problems.contains("--from-copy"), "{problems}");
+    cluster.wait_for_three_voters(1);
+}
+
+/// With WireGuard in the kernel, the encryption ends because the only node with the setting leaves.
+fn encryption_fails(drill: &mut DrillRun<'_>) {
+    const FILE: &str = "/etc/bramble/config.toml";
+    const SHOW_LINK: &str = "ip link show bramble.wg";
+    let enable = format!("sed -i '1i encrypt_pod_traffic = true' {FILE}");
+    drill.deploy(Application::default().on_node(2));
+    drill.run_on(2, &enable);
+    drill.node_actions(2, "--restart-agent");
+    if drill.cluster.try_run(1, "unshare --net ip link add test type wireguard").code == 0 {
+        drill.cluster.wait_for_success(1, SHOW_LINK);
+        drill.cluster.wait_for_healthy_agent(2);
+        drill.run_on(2, "kube-config disable-node");
+        drill.probe(|cluster| cluster.try_run(1, SHOW_LINK).code == 0);
+        drill.can_correct_file(FILE, &enable);
+    } else {
+        drill.can_correct_file(FILE, &format!("sed -i /encrypt_pod_traffic/d {FILE}"));
+    }
+    drill.repair_risk();
 }
 
 /// Other files use most of the disk, so that the volume fits on the other node.

@@ -54,6 +54,7 @@ fn contradicting_file(drill: &mut DrillRun<'_>) {
 
 fn deleted_running_node(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default().with_volume());
+    drill.skips("disable-node");
     drill.run("kubectl delete node node1; kubectl delete pods --all --wait=false");
     drill.repair();
 }

@@ -37,7 +37,7 @@ pub(super) fn missing_image(drill: &DrillRun<'_>) -> String {
     format!("{}:5000/library/busybox:typo", lan_address(drill.cluster))
 }
 
-fn break_pod(drill: &mut DrillRun<'_>, fields: &Value) {
+pub(super) fn break_pod(drill: &mut DrillRun<'_>, fields: &Value) {
     drill.run(&format!(
         "kubectl patch deployment app -p '{}'",
         json!({"spec": {"template": {"spec": fields}}})

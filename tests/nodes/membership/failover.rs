@@ -139,26 +139,3 @@ fn check_wiped_node_joins_again(cluster: &TestCluster, node: usize, other_node: 
     cluster.wait_for_three_voters(other_node);
     cluster.wait_for_agent(node, "votes again", |info| info.voters.contains(&info.node));
 }
-
-/// After the Node object of a dead node is deleted, that node is removed from the voters.
-#[test]
-#[ignore = "slow: hack/test --full"]
-fn deleted_dead_node_is_removed_from_voters() {
-    let cluster = &TestCluster::start("forgets", "--nodes 3");
-    cluster.wait_for_three_voters(1);
-    let (_, dead_node) = cluster.two_followers();
-    cluster.run_node_actions(dead_node, "--kill");
-    cluster.wait_for_not_ready_node(1, dead_node);
-    cluster.run(1, &format!("kubectl delete node node{dead_node}"));
-    cluster.wait_for_agent(1, "knows only one voter", |info| info.voters.len() == 1);
-    // When the node starts again, it reports that it is no longer a member.
-    cluster.run_node_actions(dead_node, "--start");
-    cluster.wait_for_fault(dead_node, "membership", "the cluster removed this node");
-    // Only the node itself knows this fault, so no drill can follow its remedy.
-    let faults = cluster.agent_info(dead_node).unwrap().all_faults();
-    let remedy = faults.iter().find(|fault| fault.name == "membership").unwrap().remedy();
-    for command in remedy.steps.iter().filter_map(|step| step.command()) {
-        cluster.run(dead_node, &command.to_string().replace("ADDRESS", &cluster.node_address(1)));
-    }
-    cluster.wait_for_three_voters(1);
-}

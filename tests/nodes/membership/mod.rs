@@ -7,4 +7,4 @@ mod lifecycle;
 mod object_writer;
 mod outage;
 mod prerequisites;
-mod versions;
+pub(crate) mod versions;

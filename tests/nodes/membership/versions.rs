@@ -8,7 +8,9 @@
 //!
 //! Older agents do not report what they have applied, so this test cannot use `wait_until_caught_up`.
 
+pub(crate) mod drills;
 mod settings;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 
@@ -89,7 +91,7 @@ fn rolling_upgrade_loses_no_writes() {
     cluster.copy_kubeconfig_to(3);
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=3");
     cluster.wait_for_deployment("web", 3);
-    let pods = cluster.running_pod_names("app=web");
+    let old_workloads = workloads::start_workloads(cluster);
     let has_backup = has_backup_command(cluster, 3);
     if has_backup {
         cluster.run(3, "kube-config backup /root/old.backup");
@@ -122,7 +124,7 @@ fn rolling_upgrade_loses_no_writes() {
     }
     writers.iter().for_each(ObjectWriter::stop);
     cluster.wait_for_deployment("web", 3);
-    assert_eq!(cluster.running_pod_names("app=web"), pods, "pods keep running while their agent is upgraded");
+    workloads::assert_workloads_are_unchanged(cluster, &old_workloads);
     if has_backup {
         restore_old_backup(cluster);
     }

@@ -34,7 +34,11 @@ pub fn no_leader_fault(node: &str, voters: &[String]) -> NodeFault {
             "kube-config enable-master --from-copy",
         )
         .advise("Then join new cards to that node.");
-    NodeFault::new(ProblemKind::LeaderNotFound, FaultImpact::Api, format!("{node} finds no leader"), remedy)
+    let mut fault =
+        NodeFault::new(ProblemKind::NoLeader, FaultImpact::Api, format!("{node} finds no leader"), remedy);
+    // Scripts know the fault of a node by this name, and the problem of the cluster by the kind's reason.
+    fault.name = "leader".to_owned();
+    fault
 }
 
 impl AgentInfo {

@@ -245,6 +245,8 @@ impl ClusterCache {
             slice.has_ready_endpoints
                 && slice.service_name == service.name
                 && slice.namespace == service.namespace
+// In a slice that was written by hand, the ports can have other names.
+&& (service.selector.is_some() || slice.port_names.iter().any(|name| service.port_names.contains(name)))
         })
     }
 

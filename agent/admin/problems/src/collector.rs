@@ -183,6 +183,21 @@ impl ProblemCollector {
         }
     }
 
+    pub(crate) fn add_fact(&mut self, cause: ProblemCause, fact: &str) {
+        if let ProblemCause::Listed(index) = cause
+            && !self.problems[index].diagnosis.explanation.contains(fact)
+        {
+            let diagnosis = &mut self.problems[index].diagnosis;
+            *diagnosis = std::mem::take(diagnosis).with_fact(fact);
+        }
+    }
+
+    /// Whether the cause stops something, and has another reason. A cause that is not listed counts too.
+    pub(crate) fn is_other_outage(&self, cause: ProblemCause, reason: &str) -> bool {
+        let ProblemCause::Listed(index) = cause else { return true };
+        self.problems[index].severity == ProblemSeverity::Down && self.problems[index].key.reason != reason
+    }
+
     pub(crate) fn add_reporting_node(&mut self, cause: ProblemCause, node_name: &str) {
         if let ProblemCause::Listed(index) = cause {
             self.problems[index].reporting_nodes.insert(node_name.to_owned());

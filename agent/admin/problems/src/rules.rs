@@ -112,7 +112,8 @@ pub fn collect_problems(
     reported::add_reported_problems(&mut problems, &sources, reported::is_backend_fault);
     objects::add_site_problems(&mut problems, cache);
     reported::add_reported_problems(&mut problems, &sources, |fault| !reported::is_backend_fault(fault));
-    objects::add_stopped_sites(&mut problems, cache);
+    objects::add_shared_services(&mut problems, cache);
+    objects::add_stopped_services(&mut problems, cache);
     problems.into_problems()
 }
 

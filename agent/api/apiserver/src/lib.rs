@@ -43,6 +43,7 @@ pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
 pub use storage::{CONTROLLER_USER, csr_storage_key};
 pub use verbs::CLUSTER_IP_PREFIX;
 pub use webhook_client::BidirectionalStream;
+pub use webhook_client::health::WebhookFailure;
 
 use crate::http::{ComponentRequest, RequestHandler};
 use ::http::{Request, Response};
@@ -140,17 +141,20 @@ impl ApiServer {
     }
 
     /// Returns the service accounts whose requests have been forbidden for `min_duration`. An account is forgotten after
-    /// `max_pause` without such a request.
+    /// `max_pause` without such a request, or when its last request would be allowed.
     pub fn list_denied_accounts(
         &self,
         min_duration: std::time::Duration,
         max_pause: std::time::Duration,
     ) -> Vec<DeniedAccount> {
-        self.requests.denied_accounts.list(min_duration, max_pause)
+        self.requests.denied_accounts.list(min_duration, max_pause, |user, attributes| {
+            let decision = authorization::authorize(user, attributes, &*self.storage);
+            matches!(decision, authorization::AuthorizationDecision::Allow(_))
+        })
     }
 
     /// Returns why the webhook with this `clientConfig` cannot be reached, or keeps failing its calls.
-    pub async fn find_webhook_failure(&self, client_config: &serde_json::Value) -> Option<String> {
+    pub async fn find_webhook_failure(&self, client_config: &serde_json::Value) -> Option<WebhookFailure> {
         self.webhook_client.find_failure(&*self.storage, client_config).await
     }
 

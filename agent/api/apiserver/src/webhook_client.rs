@@ -1,7 +1,7 @@
 //! Client for servers outside this process: webhooks and aggregated API servers. Finds and verifies them, and
 //! limits the time and size of a call.
 
-mod health;
+pub(crate) mod health;
 mod service_resolver;
 mod tls;
 

@@ -25,7 +25,7 @@ impl NodeAgent {
     pub async fn change_ranges(&self, change: RangeChange, progress: &ProgressReporter) -> Result<String> {
         let _change = self.change_lock.lock().await;
         self.ensure_data_directory_is_writable().await?;
-        self.ensure_nodes_follow_ranges().await?;
+        self.ensure_nodes_follow_ranges(progress).await?;
         self.request_and_adopt_ranges(change, progress).await?;
         let node = self.require_running_node()?;
         node.wait_until_api_is_ready()
@@ -35,7 +35,7 @@ impl NodeAgent {
     }
 
     /// An agent follows new ranges if its version reports its uptime. A silent node cannot be checked.
-    async fn ensure_nodes_follow_ranges(&self) -> Result<()> {
+    async fn ensure_nodes_follow_ranges(&self, progress: &ProgressReporter) -> Result<()> {
         let node = self.require_running_node()?;
         let (members, mut requests) = (node.roster.get(), Vec::new());
         for member in members.iter() {
@@ -44,10 +44,15 @@ impl NodeAgent {
         }
         let reports = join_all(requests).await;
         for (member, report) in members.iter().zip(reports) {
-            let is_outdated =
-                report.ok().flatten().is_some_and(|report| report.agent_uptime_seconds.is_none());
+            let Ok(Some(report)) = report else {
+                progress.report(format!(
+                    "{} does not answer. If its version lacks this command, its pods work only after its upgrade",
+                    member.name
+                ));
+                continue;
+            };
             ensure!(
-                !is_outdated,
+                report.agent_uptime_seconds.is_some(),
                 "the version of {} cannot change its ranges: upgrade that node first",
                 member.name
             );

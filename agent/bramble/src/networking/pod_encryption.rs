@@ -87,11 +87,7 @@ impl PodEncryption {
                 format!(
                     "packets to the pods of other nodes are dropped, because they cannot be encrypted ({error})"
                 ),
-                Remedy::new().run("Correct that, and restart the agent", "systemctl restart bramble").advise(
-                    format!(
-                        "Or remove `encrypt_pod_traffic` from /etc/bramble/config.toml on {configured_nodes}"
-                    ),
-                ),
+                self.failure_remedy(&configured_nodes),
             )),
             EncryptionState::On(_) => {
                 let lacks_key = |node: &&Arc<Node>| is_node_ready(node) && public_key_of_node(node).is_none();
@@ -109,6 +105,18 @@ impl PodEncryption {
                 Some(NodeFault::new(ProblemKind::PodEncryption, FaultImpact::Warning, message, remedy))
             }
         }
+    }
+
+    fn failure_remedy(&self, configured_nodes: &str) -> Remedy {
+        const FILE: &str = "/etc/bramble/config.toml";
+        let first_node = self.configured_nodes.first().filter(|_| !self.is_configured);
+        let removal = Remedy::new()
+            .correct_file(format!("Or remove `encrypt_pod_traffic` from {FILE} on {configured_nodes}"), FILE)
+            .then_run("Then restart the agent of each changed node", "systemctl restart bramble")
+            .on_node(first_node.unwrap_or(&self.node_name));
+        Remedy::new()
+            .run("Correct that, and restart the agent", "systemctl restart bramble")
+            .followed_by(removal)
     }
 
     fn other_configured_nodes<'a>(&'a self, nodes: &'a [Arc<Node>]) -> impl Iterator<Item = &'a Arc<Node>> {

@@ -46,8 +46,9 @@ fn node_deleted_fault() -> NodeFault {
         ProblemKind::NodeDeleted,
         FaultImpact::Pods,
         "the Node object of this node was deleted",
-        Remedy::new()
-            .run("To use the node again, restart its agent", "systemctl restart bramble")
-            .advise("If you want to remove the node, type `kube-config disable-node` there."),
+        Remedy::new().run("To use the node again, restart its agent", "systemctl restart bramble").run(
+            "Only if you want to remove the node, take it out of the cluster",
+            "kube-config disable-node",
+        ),
     )
 }

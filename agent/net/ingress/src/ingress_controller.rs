@@ -363,6 +363,7 @@ mod tests {
             reason: "UnsupportedAnnotation",
             message: message.to_owned(),
             is_refusal,
+            hidden_rule: None,
         });
         let (mut schedule, start) = (ProblemSchedule::default(), Instant::now());
         for (seconds, expected, next_seconds) in

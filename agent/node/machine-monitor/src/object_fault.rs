@@ -40,6 +40,9 @@ pub struct ObjectFault {
     pub detail: String,
     #[serde(default = "UpdateImpact::unknown")]
     pub update_impact: UpdateImpact,
+    /// True if the reporter can withdraw the fault without evidence of a repair, so that its end is not announced.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_expiring: bool,
 }
 
 /// Whether a problem keeps the nodes from rebooting for an update.
@@ -141,6 +144,11 @@ impl ObjectFault {
     #[must_use]
     pub fn with_update_impact(self, update_impact: UpdateImpact) -> Self {
         Self { update_impact, ..self }
+    }
+
+    #[must_use]
+    pub fn expiring_if(self, is_expiring: bool) -> Self {
+        Self { is_expiring, ..self }
     }
 
     #[must_use]

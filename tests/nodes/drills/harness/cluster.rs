@@ -23,6 +23,8 @@ pub struct DrillCluster {
     /// The environment variables of the agents, as words for the shell.
     variables: String,
     kubeconfig: String,
+    /// The node whose list the owner reads, if it is not the node on which the owner works.
+    pub listing_node: Mutex<Option<usize>>,
     last_list: Mutex<Option<(Instant, ProblemList)>>,
 }
 
@@ -59,7 +61,14 @@ impl DrillCluster {
         let cluster = TestCluster::start_configured(name, args, settings, &variables);
         let receiver = NotificationReceiver::start(&cluster);
         let kubeconfig = cluster.run(1, "cat /var/lib/bramble/kubeconfig");
-        let cluster = Self { receiver, cluster, variables, kubeconfig, last_list: Mutex::default() };
+        let cluster = Self {
+            receiver,
+            cluster,
+            variables,
+            kubeconfig,
+            listing_node: Mutex::default(),
+            last_list: Mutex::default(),
+        };
         cluster.nodes().for_each(|node| cluster.write_owner_kubeconfig(node));
         if cluster.nodes().count() >= 3 {
             cluster.wait_for_three_voters(1);
@@ -134,7 +143,8 @@ impl DrillCluster {
         if let Some((_, list)) = last_list.as_ref().filter(|(time, _)| time.elapsed() < LIST_LIFETIME) {
             return Ok(list.clone());
         }
-        let output = self.try_run(self.owner_node(), "kube-config info --json");
+        let node = self.listing_node.lock().unwrap_or_else(|| self.owner_node());
+        let output = self.try_run(node, "kube-config info --json");
         let info: InfoOutput = serde_json::from_str(&output.stdout)
             .map_err(|error| format!("no list of problems: {error}: {output:?}"))?;
         *last_list = Some((Instant::now(), info.cluster_problems.clone()));

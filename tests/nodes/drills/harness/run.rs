@@ -11,13 +11,12 @@ use super::application::Application;
 use super::cluster::{CLOCK_SPEED, DrillCluster};
 use super::owner::Owner;
 use super::receiver::SentTransition;
+use super::verdict::{are_expected_messages, is_resolved_early, names_namespace};
 
 /// The owner gives a step this long to end its problem, and then takes the next step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(75);
 /// On the cluster's clock. It is longer than any delay between the absence of a problem and the message about its end.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
-/// A probe that fails once can have timed out on a busy machine.
-const PROBE_ATTEMPTS: usize = 3;
 
 /// The lab has no internet, and its nodes share the hardware of this machine. No owner in a drill can change that.
 pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 4] =
@@ -187,6 +186,17 @@ impl<'a> DrillRun<'a> {
         });
     }
 
+    /// Checks that the announced problems leave the list without a message.
+    #[track_caller]
+    pub fn assert_problems_expire(&mut self) {
+        self.wait_until("the problems have left the list", |_, problems| problems.is_empty());
+        let end = Instant::now() + OBSERVATION_TIME / CLOCK_SPEED;
+        self.wait_until("no message follows", |drill, _| {
+            drill.assert_sent_after_beginning(&[]);
+            Instant::now() > end
+        });
+    }
+
     /// Lets the owner end an outage. Returns the problems that were listed before the first step.
     #[track_caller]
     pub fn repair(&mut self) -> Vec<ListedProblem> {
@@ -227,11 +237,7 @@ impl<'a> DrillRun<'a> {
     }
 
     fn is_named_by(&self, problem: &ListedProblem) -> bool {
-        let mut objects = problem.affected_objects.iter().cloned().chain([problem.key.to_object()]);
-        objects.any(|object| {
-            object.namespace == self.namespace
-                || (object.kind == "Namespace" && object.name == self.namespace)
-        })
+        names_namespace(problem, &self.namespace)
     }
 
     /// A problem of the whole cluster, such as a missing leader, need not name each application.
@@ -371,8 +377,12 @@ impl<'a> DrillRun<'a> {
             self.cluster.wait_until_ok(
                 &format!("{}: the end of each problem is sent", self.namespace),
                 |_| {
-                    let open_ids: BTreeSet<_> =
-                        self.seen_problems.keys().filter(|id| receiver.is_open(id)).collect();
+                    let open_ids: BTreeSet<_> = self
+                        .seen_problems
+                        .iter()
+                        .filter(|(id, problem)| !problem.is_expiring && receiver.is_open(id))
+                        .map(|(id, _)| id)
+                        .collect();
                     (self.is_working() && open_ids.is_empty())
                         .then_some(())
                         .ok_or_else(|| format!("open: {open_ids:?}"))
@@ -382,17 +392,15 @@ impl<'a> DrillRun<'a> {
         }
     }
 
-    /// After two faults, one problem may end while another problem still explains the outage.
     fn assert_outage_is_not_resolved_early(&self) {
-        let receiver = &self.cluster.receiver;
-        let is_resolved = self.announced.values().any(|problem| problem.explains_outage)
-            && !self.announced.iter().any(|(id, problem)| problem.explains_outage && receiver.is_open(id))
-            && !self
-                .seen_problems
-                .values()
-                .any(|problem| self.is_named_by(problem) && receiver.is_open(&problem.id));
+        let announced =
+            self.announced.iter().filter(|(_, problem)| problem.explains_outage).map(|(id, _)| id);
+        let named =
+            self.seen_problems.iter().filter(|(_, problem)| self.is_named_by(problem)).map(|(id, _)| id);
+        let messages =
+            Vec::from_iter(announced.clone().chain(named).map(|id| self.cluster.receiver.transitions(id)));
         assert!(
-            !is_resolved || (0..PROBE_ATTEMPTS).any(|_| self.is_working()),
+            announced.count() == 0 || !is_resolved_early(&messages, || self.is_working()),
             "{}: the end of {:?} was sent, but a probe fails",
             self.namespace,
             self.announced.keys()
@@ -403,12 +411,12 @@ impl<'a> DrillRun<'a> {
     fn assert_sent_after_beginning(&self, expected: &[SentTransition]) {
         for (id, problem) in &self.announced {
             let transitions = self.cluster.receiver.transitions(id);
-            let sent = match &transitions[problem.earlier_transitions..] {
-                // A risk that becomes an outage is sent a second time.
-                [SentTransition::Began, later @ ..] if self.ids_of_risks.contains(id) => later,
-                all => all,
-            };
-            assert_eq!(sent, expected, "the messages after the beginning of {id}");
+            let sent = &transitions[problem.earlier_transitions..];
+            let is_expected = are_expected_messages(sent, self.ids_of_risks.contains(id), expected);
+            assert!(
+                is_expected,
+                "the messages after the beginning of {id} are {sent:?} instead of {expected:?}"
+            );
         }
     }
 }

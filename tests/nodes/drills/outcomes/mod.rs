@@ -1,5 +1,6 @@
 //! Drills for the faults that only a part of the agent can see.
 
+pub(super) mod pages;
 pub(super) mod silent_faults;
 
 use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind};
@@ -24,7 +25,6 @@ drills! {
         forgotten_finalizer => [StaysTerminating],
         webhook_without_server => [WebhookFails],
         missing_role => [RequestsFail],
-        policy_forgets_dns => [NetworkPolicy],
         invalid_files => [InvalidManifest],
         name_server_is_off => [OutsideNamesFail],
         disk_fills_up => [DiskFillsUp],
@@ -118,6 +118,8 @@ openssl x509 -req -in request -key key -days 90 -extfile config -extensions site
 kubectl create secret tls site --cert old --key key
 kubectl create ingress app --class bramble --rule '{name}.test/*=app:80,tls=site'"#
     ));
+    // The cluster has no cert-manager.
+    drill.skips("describe certificates");
     drill.knows(OwnerInput::CertificateFile, &format!("{name}/new"));
     drill.knows(OwnerInput::KeyFile, &format!("{name}/key"));
     let options =
@@ -175,21 +177,6 @@ fn missing_role(drill: &mut DrillRun<'_>) {
     probe_command(drill, "kubectl get pods --as system:serviceaccount:missing-role:default");
     let grant = "kubectl create rolebinding view --clusterrole view --serviceaccount missing-role:default";
     drill.can_correct("ServiceAccount", "default", grant);
-    drill.repair();
-}
-
-fn policy_forgets_dns(drill: &mut DrillRun<'_>) {
-    drill.deploy(Application::default());
-    drill.apply(
-        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
-          spec: {podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 80}]}]}}",
-    );
-    probe_command(
-        drill,
-        "kubectl exec deployment/app -- timeout 3 nslookup kubernetes.default.svc.cluster.local.",
-    );
-    let patch = r#"{"spec": {"egress": [{"ports": [{"port": 53, "protocol": "UDP"}]}]}}"#;
-    drill.can_correct("NetworkPolicy", "web", &format!("kubectl patch networkpolicy web -p '{patch}'"));
     drill.repair();
 }
 

@@ -11,6 +11,7 @@ drills! {
         deleted_volume_directory => [MountFails],
         read_only_host_path => [MountFails],
         deleted_config_map => [KeepsWarning],
+        misspelt_subpath => [KeepsWarning],
         duplicate_path => [InvalidRule],
     }
 }
@@ -29,8 +30,6 @@ fn deleted_volume_directory(drill: &mut DrillRun<'_>) {
     drill.can_do(PhysicalTask::ReconnectDisk, |cluster| {
         cluster.wait_for_success(1, "cp -a /var/lib/saved/* /var/lib/bramble/volumes/");
     });
-    let pod = drill.run("kubectl get pods -o jsonpath='{.items[0].metadata.name}'");
-    drill.can_correct("Pod", pod.trim(), "kubectl delete pods --all");
     drill.repair();
 }
 
@@ -57,11 +56,27 @@ fn deleted_config_map(drill: &mut DrillRun<'_>) {
     drill.repair_risk();
 }
 
+fn misspelt_subpath(drill: &mut DrillRun<'_>) {
+    drill.run("kubectl create configmap settings --from-literal key=value");
+    deploy_with_volume(drill, json!({"configMap": {"name": "settings"}}));
+    let set_subpath = |path| {
+        let container = json!({"name": "main", "volumeMounts": [{"mountPath": "/extra", "subPath": path}]});
+        let patch = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
+        format!("kubectl patch deployment app -p '{patch}'; kubectl rollout status deployment/app")
+    };
+    drill.run(&set_subpath("typo"));
+    let read = format!("kubectl -n {} exec deployment/app -- cat /extra", drill.namespace);
+    drill.probe(move |cluster| cluster.try_run(1, &read).code == 0);
+    drill.wait_for_problem(ProblemKind::KeepsWarning);
+    let pod = drill.run("kubectl get pods -o jsonpath='{.items[0].metadata.name}'");
+    drill.can_correct("Pod", pod.trim(), &set_subpath("key"));
+    drill.repair();
+}
+
 fn duplicate_path(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default().with_site());
     drill.run("kubectl create ingress copy --class bramble --rule 'duplicate-path.test/*=app:80'");
-    for name in ["app", "copy"] {
-        drill.can_correct("Ingress", name, "kubectl delete ingress copy --ignore-not-found");
-    }
-    drill.repair_risk();
+    drill.can_correct("Ingress", "copy", "kubectl delete ingress copy");
+    let problems = drill.repair_risk();
+    assert!(problems.iter().all(|problem| problem.key.name == "copy"), "{problems:?}");
 }

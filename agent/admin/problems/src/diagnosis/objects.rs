@@ -34,7 +34,7 @@ pub fn diagnose_failed_creation(workload: &ObjectKey, message: &str) -> Diagnosi
         )
     } else if message.contains("failed calling webhook") {
         (
-            "An admission webhook does not answer.",
+            "The call of an admission webhook fails.",
             read_refusal.advise("Repair the application that serves the webhook"),
         )
     } else {
@@ -79,6 +79,15 @@ pub fn diagnose_service_without_endpoints(service: &ObjectKey, selects_pods: boo
         Diagnosis::new(FACT, remedy).with_fact("Its selector matches no running pod.")
     };
     diagnosis.with_headline(format!("The Service {service} leads to no pod"))
+}
+
+pub fn diagnose_service_without_selector(service: &ObjectKey) -> Diagnosis {
+    let correction = "Give the Service's EndpointSlice the label `kubernetes.io/service-name` and the Service's port names, or set `selector`";
+    let remedy = Remedy::new()
+        .inspect("See the endpoints", RemedyCommand::kubectl(&service.namespace, "describe endpointslices"))
+        .followed_by(service.correction_step(correction));
+    Diagnosis::new("The Service has neither a selector nor ready endpoints for its ports.", remedy)
+        .with_headline(format!("The Service {service} leads to no server"))
 }
 
 pub fn diagnose_missing_backend_service(ingress: &ObjectKey, service: &str) -> Diagnosis {

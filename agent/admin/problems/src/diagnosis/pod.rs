@@ -13,6 +13,7 @@ pub use image::diagnose_pull_failure;
 
 /// The correction for a failure without a known cause.
 pub const GENERAL_CORRECTION: &str = "If the output shows a mistake in the manifest, correct the mistake";
+const FOREGROUND_CORRECTION: &str = "If the program is a server that moves to the background, keep it in the foreground with `command` or `args`";
 
 /// What is known about a pod that does not work. The rules add the workload, and the commands that tell more.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -214,7 +215,9 @@ pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStat
         .with_correction("Let the program use less memory, or raise `resources.limits.memory`"),
         ("OOMKilled", None) => PodFailure::new(format!("The container {name} ran out of memory."))
             .with_correction("Let the program use less memory, or set `resources` to what the program needs"),
-_ if end.exit_code == 0 && has_ended_at_once(end) => PodFailure::new("The program ended with exit code 0.").with_correction("If the program is a server that moves to the background, keep it in the foreground with `command` or `args`"),
+        _ if end.exit_code == 0 && has_ended_at_once(end) => {
+            PodFailure::new("The program ended with exit code 0.").with_correction(FOREGROUND_CORRECTION)
+        }
         _ => PodFailure::new(format!("The program ended with exit code {}.", end.exit_code))
             .with_correction(GENERAL_CORRECTION),
     };

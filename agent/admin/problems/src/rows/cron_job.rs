@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::CronJob;
-use resources::cron::{CronSchedule, find_time_zone};
+use resources::cron::{CronSchedule, find_time_zone, schedule_start};
 
 use super::{KindAvailability, TableRow};
 use crate::object_key::ObjectKey;
@@ -44,6 +44,7 @@ impl TableRow for CronJobRow {
         let [creation_timestamp, last_schedule_time, last_successful_time] =
             [&cron_job.metadata.creation_timestamp, &status.last_schedule_time, &status.last_successful_time]
                 .map(|time| ObjectTime::from(time.as_ref()));
+        let start = creation_timestamp.max(ObjectTime(schedule_start(cron_job)));
         Self {
             namespace: sanitize_optional_name(cron_job.metadata.namespace.as_deref()),
             name: sanitize_optional_name(cron_job.metadata.name.as_deref()),
@@ -53,8 +54,27 @@ impl TableRow for CronJobRow {
             last_successful_time,
             active_jobs: status.active.map_or(0, |jobs| jobs.len()),
             creation_timestamp,
-            next_run_time: next_after(last_schedule_time.max(creation_timestamp)),
-            success_due_time: next_after(next_after(last_successful_time.max(creation_timestamp))),
+            next_run_time: next_after(last_schedule_time.max(start)),
+            success_due_time: next_after(next_after(last_successful_time.max(start))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn edited_schedule_is_not_due_before_the_edit() {
+        let cron_job = json!({
+            "metadata": {"annotations": {"bramble.io/schedule-start": "2026-01-01T12:30:00Z"}},
+            "spec": {"schedule": "@hourly", "jobTemplate": {}},
+            "status": {"lastScheduleTime": "2026-01-01T02:00:00Z", "lastSuccessfulTime": "2026-01-01T02:01:00Z"},
+        });
+        let row = CronJobRow::new(&serde_json::from_value(cron_job).unwrap());
+        let times = [row.next_run_time, row.success_due_time].map(|time| time.0.unwrap().to_string());
+        assert_eq!(times, ["2026-01-01T13:00:00Z", "2026-01-01T14:00:00Z"]);
     }
 }

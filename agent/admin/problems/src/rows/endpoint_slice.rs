@@ -4,7 +4,7 @@ use api_client::endpoint_slice::service_name;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use super::{TableRow, valid_port};
-use crate::text::sanitize_optional_name;
+use crate::text::{sanitize_names, sanitize_optional_name};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct EndpointSliceRow {
@@ -12,6 +12,7 @@ pub struct EndpointSliceRow {
     pub service_name: String,
     pub has_endpoints: bool,
     pub has_ready_endpoints: bool,
+    pub(crate) port_names: Vec<String>,
     /// The ports named `http` and `https`. The slice of the built-in ingress has its configured ports here.
     pub http_port: Option<u16>,
     pub https_port: Option<u16>,
@@ -34,6 +35,9 @@ impl TableRow for EndpointSliceRow {
             service_name: sanitize_optional_name(service_name(slice)),
             has_endpoints: !endpoints.is_empty(),
             has_ready_endpoints: endpoints.iter().any(is_ready),
+            port_names: sanitize_names(
+                slice.ports.iter().flatten().map(|port| port.name.as_deref().unwrap_or_default()),
+            ),
             http_port: find_port("http"),
             https_port: find_port("https"),
         }

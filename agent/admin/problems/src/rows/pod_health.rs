@@ -21,6 +21,8 @@ pub struct PodHealth {
     /// The end of the grace period of a deleted pod.
     pub(crate) deletion_time: ObjectTime,
     pub(crate) has_finalizers: bool,
+    /// When the last of the ended containers has ended, without the init containers.
+    pub(crate) container_end_time: ObjectTime,
     pub(crate) unready_container: Option<Box<UnreadyContainer>>,
     pub(crate) last_crash: Option<Box<RepeatedCrash>>,
 }
@@ -31,6 +33,8 @@ pub(crate) struct UnreadyContainer {
     pub(crate) name: String,
     pub(crate) is_init: bool,
     pub(crate) awaits_startup_probe: bool,
+    /// The longest `initialDelaySeconds` of its probes, which tells how long its author expects a start to take.
+    pub(crate) initial_delay: SignedDuration,
     pub(crate) start_time: ObjectTime,
 }
 
@@ -52,7 +56,10 @@ impl PodHealth {
         let ready_time = pod_condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
         let containers = || pod.status.iter().flat_map(container_statuses);
         let crashes = containers().filter_map(|container| RepeatedCrash::new(pod, container));
+        let main_containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let ends = main_containers.filter_map(|container| container.state.as_ref()?.terminated.as_ref());
         Self {
+            container_end_time: ends.filter_map(|end| end.finished_at.as_ref()).max().into(),
             failure: diagnose_pod(pod).map(Box::new),
             transition_time: ready_time.or(pod.metadata.creation_timestamp.as_ref()).into(),
             deletion_time: pod.metadata.deletion_timestamp.as_ref().into(),
@@ -69,7 +76,14 @@ impl UnreadyContainer {
     fn new(pod: &Pod, container: &ContainerStatus) -> Option<Self> {
         let is_init = is_init_container(pod, container);
         let running = container.state.as_ref()?.running.as_ref().filter(|_| is_init || !container.ready)?;
+        let specs =
+            pod.spec.iter().flat_map(|spec| &spec.containers).filter(|spec| spec.name == container.name);
+        let probes = specs
+            .flat_map(|spec| [&spec.readiness_probe, &spec.liveness_probe, &spec.startup_probe])
+            .flatten();
+        let delay_seconds = probes.filter_map(|probe| probe.initial_delay_seconds).max().unwrap_or_default();
         Some(Self {
+            initial_delay: SignedDuration::from_secs(delay_seconds.into()),
             name: sanitize_name(&container.name),
             is_init,
             awaits_startup_probe: !is_init && container.started == Some(false),

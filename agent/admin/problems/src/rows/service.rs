@@ -35,6 +35,8 @@ pub struct ServiceRow {
     /// The TCP ports at one of the external addresses.
     #[serde(skip)]
     pub sites: Vec<SiteAddress>,
+    #[serde(skip)]
+    pub(crate) port_names: Vec<String>,
     /// The names and numbers of the ports. `None` if an Ingress can use other ports too.
     #[serde(skip)]
     backend_ports: Option<Vec<String>>,
@@ -60,6 +62,9 @@ impl TableRow for ServiceRow {
         Self {
             selector: spec.selector.clone().filter(|selector| !selector.is_empty() && target.is_none()),
             sites: site_addresses(&external_ips, spec_ports),
+            port_names: sanitize_names(
+                spec_ports.iter().map(|port| port.name.as_deref().unwrap_or_default()),
+            ),
             backend_ports: has_all_ports.then(|| port_names_and_numbers(spec_ports)),
             namespace: sanitize_optional_name(service.metadata.namespace.as_deref()),
             name: sanitize_optional_name(service.metadata.name.as_deref()),

@@ -13,6 +13,8 @@ use super::{KindAvailability, TableRow};
 use crate::object_key::ObjectKey;
 use crate::text::{ObjectTime, sanitize_message, sanitize_name, sanitize_optional_name};
 
+const DEFAULT_PROGRESS_DEADLINE_SECONDS: i32 = 600;
+
 /// A workload whose pods keep running.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicatedWorkload {
@@ -24,6 +26,8 @@ pub struct ReplicatedWorkload {
     /// The message with which the API refuses the pods of a Deployment.
     pub(crate) creation_failure: Option<String>,
     pub(crate) rollout: RolloutState,
+    /// The `progressDeadlineSeconds` of a Deployment, if its author has raised them for a slow start.
+    pub(crate) raised_deadline: Option<SignedDuration>,
     /// When the workload was created, or a condition of a Deployment last changed.
     pub(crate) transition_time: ObjectTime,
     pub(crate) is_deleted: bool,
@@ -31,13 +35,15 @@ pub struct ReplicatedWorkload {
     pub pod_labels: Option<Labels>,
 }
 
-/// Only Deployments report their rollouts. The rollouts of other workloads stop at a pod that is not ready.
+/// Only Deployments report the progress of their rollouts. The rollouts of other workloads stop at a pod that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RolloutState {
     Complete,
     InProgress,
     /// The Deployment is paused, and has pods of an earlier template.
     Paused,
+    /// The StatefulSet has pods of an earlier template, and `OnDelete` or a partition keeps them.
+    HeldBack,
     /// The Deployment has exceeded its `progressDeadlineSeconds`.
     Stalled,
 }
@@ -59,6 +65,7 @@ impl ReplicatedWorkload {
             ready_replicas: to_count(ready.unwrap_or(0)),
             desired_replicas: to_count(desired.unwrap_or(1)),
             creation_failure: None,
+            raised_deadline: None,
             rollout: RolloutState::Complete,
             transition_time: metadata.creation_timestamp.as_ref().into(),
             is_deleted: metadata.deletion_timestamp.is_some(),
@@ -107,6 +114,10 @@ impl TableRow for DeploymentRow {
             creation_failure: failure
                 .map(|failure| sanitize_message(failure.message.as_deref().unwrap_or_default())),
             rollout,
+            raised_deadline: spec
+                .and_then(|spec| spec.progress_deadline_seconds)
+                .filter(|seconds| *seconds > DEFAULT_PROGRESS_DEADLINE_SECONDS)
+                .map(|seconds| SignedDuration::from_secs(seconds.into())),
             transition_time: times.fold(workload.transition_time, Ord::max),
             ..workload
         })
@@ -123,7 +134,18 @@ impl TableRow for StatefulSetRow {
     fn new(object: &StatefulSet) -> Self {
         let (spec, ready) = (object.spec.as_ref(), object.status.as_ref().and_then(|s| s.ready_replicas));
         let desired = spec.and_then(|spec| spec.replicas);
-        let workload = ReplicatedWorkload::new("StatefulSet", &object.metadata, ready, desired);
+        let mut workload = ReplicatedWorkload::new("StatefulSet", &object.metadata, ready, desired);
+        let is_manual = spec.and_then(|spec| spec.update_strategy.as_ref()).is_some_and(|strategy| {
+            strategy.type_.as_deref() == Some("OnDelete")
+                || strategy.rolling_update.as_ref().and_then(|update| update.partition) > Some(0)
+        });
+        let has_old_pods = object
+            .status
+            .as_ref()
+            .is_some_and(|status| status.updated_replicas.unwrap_or(0) < status.replicas);
+        if is_manual && has_old_pods && !workload.lacks_replicas() {
+            workload.rollout = RolloutState::HeldBack;
+        }
         Self(workload.with_template(spec.map(|spec| &spec.template)))
     }
 }

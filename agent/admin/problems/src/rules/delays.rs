@@ -15,6 +15,11 @@ pub(super) fn start_delay() -> SignedDuration {
     scaled(SignedDuration::from_mins(3)).max(ERROR_DELAY)
 }
 
+/// Until then, a program that runs and is not ready may still be starting. Deployments have this deadline by default.
+pub(super) fn plausible_start_time() -> SignedDuration {
+    scaled(SignedDuration::from_mins(10))
+}
+
 /// For a start that is known to be in progress. A Raspberry Pi needs this long to pull and unpack a large image.
 pub(super) fn slow_start_delay() -> SignedDuration {
     scaled(SignedDuration::from_mins(30)).max(start_delay())

@@ -33,6 +33,10 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
     }
     for job in cache.jobs.rows().filter(|job| job.cron_job_name.is_none()) {
         add_failure(problems, job.key(), judge_single_job(job, sources), sources);
+        if job.progress.state == JobState::Suspended && job.creation_timestamp.is_past_by(start_delay(), now)
+        {
+            add_suspension(problems, job.key(), "The Job starts no pods, because it is suspended.");
+        }
     }
     for event in cache.events.rows().filter(|event| event.reason == FAILED_JOB_EXPIRED_REASON) {
         let key = ObjectKey::new("Job", &event.namespace, event.object_name());
@@ -54,16 +58,18 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
         let key = cron_job.key();
         if !cron_job.is_suspended {
             add_failure(problems, key, judge_cron_job(cron_job, sources), sources);
-        } else if cron_job.last_schedule_time.0.is_some()
-            && cron_job.next_run_time.is_past_by(start_delay(), now)
-        {
-            let command = key.kubectl_command("patch").arg("-p").arg(r#"{"spec":{"suspend":false}}"#);
-            let remedy = Remedy::new().run("If the suspension is not intended, end it", command);
-            let diagnosis = Diagnosis::new("The CronJob has missed a run, because it is suspended.", remedy)
-                .with_headline(format!("The CronJob {key} is suspended"));
-            problems.add_harmless_problem(ProblemKind::Suspended, key, diagnosis);
+        } else if cron_job.next_run_time.is_past_by(start_delay(), now) {
+            add_suspension(problems, key, "The CronJob has missed a run, because it is suspended.");
         }
     }
+}
+
+fn add_suspension(problems: &mut ProblemCollector, key: ObjectKey, explanation: &str) {
+    let command = key.kubectl_command("patch").arg("-p").arg(r#"{"spec":{"suspend":false}}"#);
+    let remedy = Remedy::new().run("If the suspension is not intended, end it", command);
+    let diagnosis =
+        Diagnosis::new(explanation, remedy).with_headline(format!("The {} {key} is suspended", key.kind));
+    problems.add_harmless_problem(ProblemKind::Suspended, key, diagnosis);
 }
 
 /// The failure holds back no update, because the reboot for an update can itself interrupt a run.
@@ -239,6 +245,14 @@ fn judge_running_job(job: &JobRow, sources: &ProblemSources<'_>) -> Option<Diagn
         pods.iter().filter(|pod| pod.is_active()).find_map(|pod| judge_pod(pod, cache, events, now))
     {
         return Some(diagnosis);
+    }
+    if pods.iter().any(|pod| pod.is_active() && pod.health.container_end_time.is_past_by(start_delay(), now))
+    {
+        let correction =
+            "If that container never ends, move it to `initContainers` with `restartPolicy: Always`";
+        let remedy = job.key().describe_step().followed_by(job.workload_key().correction_step(correction));
+        let fact = "A container of the Job has ended, and the Job waits for another container.";
+        return Some(Diagnosis::new(fact, remedy));
     }
     let failed_pods: Vec<_> = pods.iter().filter(|pod| pod.phase == "Failed").collect();
     let has_recovered = pods

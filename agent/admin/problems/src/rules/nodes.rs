@@ -42,7 +42,11 @@ pub(super) fn add_leader_problem(problems: &mut ProblemCollector, sources: &Prob
     let is_upgrading = |name: &String| cache.nodes.get("", name).is_some_and(|node| node.is_upgrading);
     let is_planned = matches!(&raft.voters[..], [voter] if is_upgrading(voter))
         && ObjectTime(cache.leaderless_since()).is_within(MAX_UPGRADE_DOWNTIME, now);
-    if raft.leader.is_some() || is_planned {
+    // A leader has refused a removed node, whose owner must not start a second cluster from its copy.
+    let is_removed = machines
+        .machine(&raft.this_node)
+        .is_some_and(|own| own.find_fault(ProblemKind::MembershipLost).is_some());
+    if raft.leader.is_some() || is_planned || is_removed {
         return;
     }
     let cluster = ObjectKey::default();

@@ -10,7 +10,7 @@ use crate::collector::ProblemCollector;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::objects::{
     diagnose_lost_claim, diagnose_missing_backend_port, diagnose_missing_backend_service,
-    diagnose_service_without_endpoints, diagnose_unbound_claim,
+    diagnose_service_without_endpoints, diagnose_service_without_selector, diagnose_unbound_claim,
 };
 use crate::diagnosis::pod::FailureStage;
 use crate::object_key::ObjectKey;
@@ -35,7 +35,10 @@ pub(super) fn add_claim_problems(problems: &mut ProblemCollector, sources: &Prob
         let diagnosis = if claim.phase == "Lost" {
             diagnose_lost_claim(&key)
         } else if has_failed || cache.pods_waiting_for_claim(claim).any(is_blocked_by_claim) {
-            diagnose_unbound_claim(&key).with_detail(event.map_or("", |event| &event.message))
+            let diagnosis =
+                diagnose_unbound_claim(&key).with_detail(event.map_or("", |event| &event.message));
+            // Without a pod, only the event shows the failure.
+            Diagnosis { is_expiring: cache.pods_waiting_for_claim(claim).next().is_none(), ..diagnosis }
         } else {
             continue;
         };
@@ -50,7 +53,7 @@ pub(super) fn add_claim_problems(problems: &mut ProblemCollector, sources: &Prob
     }
 }
 
-/// A Service without a selector is left out, because other programs decide whether it needs endpoints.
+/// A Service without a selector counts only if it has a site, because other programs decide whether it needs endpoints.
 pub(super) fn add_service_problems(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     let ProblemSources { cache, now, .. } = *sources;
     if !cache.endpoint_slices.was_listed() || !cache.pods.was_listed() {
@@ -59,9 +62,19 @@ pub(super) fn add_service_problems(problems: &mut ProblemCollector, sources: &Pr
     for service in cache
         .services
         .rows()
-        .filter(|service| service.selector.is_some() && !cache.has_ready_endpoints(service))
+        .filter(|service| service.type_ != "ExternalName" && !cache.has_ready_endpoints(service))
     {
         let key = ObjectKey::new("Service", &service.namespace, &service.name);
+        if service.selector.is_none() {
+            if has_site(service, cache) && service.creation_timestamp.is_past_by(start_delay(), now) {
+                problems.add_problem(
+                    ProblemKind::NoEndpoints,
+                    key.clone(),
+                    diagnose_service_without_selector(&key),
+                );
+            }
+            continue;
+        }
         let is_selected = |pod: &&PodRow| {
             pod.namespace == service.namespace
                 && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
@@ -105,16 +118,46 @@ fn has_site(service: &ServiceRow, cache: &ClusterCache) -> bool {
         || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name)
 }
 
-pub(super) fn add_stopped_sites(problems: &mut ProblemCollector, cache: &ClusterCache) {
+/// A canary shares its Service on purpose, so the problem is only advice.
+pub(super) fn add_shared_services(problems: &mut ProblemCollector, cache: &ClusterCache) {
+    for service in cache.services.rows().filter(|service| service.selector.is_some()) {
+        let mut workloads = cache.workloads_of_service(service).filter(|row| row.ready_replicas > 0);
+        if let (Some(first), Some(second)) = (workloads.next(), workloads.next())
+            && has_site(service, cache)
+        {
+            let key = ObjectKey::new("Service", &service.namespace, &service.name);
+            let explanation =
+                format!("The Service selects the pods of both {} and {}.", first.name, second.name);
+            let remedy =
+                key.correction_step("If these are different applications, add a label to `selector`");
+            let diagnosis = Diagnosis::new(explanation, remedy).with_severity(ProblemSeverity::Advice);
+            problems.add_harmless_problem(ProblemKind::KeepsWarning, key, diagnosis);
+        }
+    }
+}
+
+/// An application that is stopped as a whole has no client left in its namespace.
+fn may_have_clients(service: &ServiceRow, cache: &ClusterCache) -> bool {
+    service.type_ != "ClusterIP"
+        || has_site(service, cache)
+        || cache
+            .replicated_workloads()
+            .any(|row| row.namespace == service.namespace && row.desired_replicas > 0)
+}
+
+pub(super) fn add_stopped_services(problems: &mut ProblemCollector, cache: &ClusterCache) {
     for service in cache.services.rows().filter(|service| service.selector.is_some()) {
         let workloads = || cache.workloads_of_service(service);
         if let Some(row) = workloads().find(|row| row.kind != "DaemonSet")
             && workloads().all(|row| row.desired_replicas == 0)
             && !cache.has_ready_endpoints(service)
-            && has_site(service, cache)
+            && may_have_clients(service, cache)
         {
-            let remedy = row.key().correction_step("If the site should work, raise `replicas`");
-            let explanation = format!("The {} is scaled to zero, so its site is stopped.", row.kind);
+            let remedy = row.key().correction_step("If the Service should work, raise `replicas`");
+            let explanation = format!(
+                "The {} is scaled to zero, so the Service {} does not answer.",
+                row.kind, service.name
+            );
             problems.add_harmless_problem(
                 ProblemKind::Suspended,
                 row.key(),

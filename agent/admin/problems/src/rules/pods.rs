@@ -3,7 +3,9 @@
 use jiff::{SignedDuration, Timestamp};
 use machine_monitor::{Remedy, RemedyCommand};
 
-use super::delays::{error_delay, exhaustion_quiet_time, slow_start_delay, start_delay};
+use super::delays::{
+    error_delay, exhaustion_quiet_time, plausible_start_time, slow_start_delay, start_delay,
+};
 use super::events::EventIndex;
 use crate::cluster_cache::ClusterCache;
 use crate::diagnosis::Diagnosis;
@@ -52,8 +54,11 @@ pub(super) fn judge_pod(
     if pod.is_ready || is_working_job {
         return None;
     }
-    let is_in_time =
-        pod.health.transition_time.max(node_start).is_within(allowed_unready_time(pod, events, now), now);
+    let is_in_time = pod
+        .health
+        .transition_time
+        .max(node_start)
+        .is_within(allowed_unready_time(pod, cache, events, now), now);
     (!is_in_time).then(|| diagnose_unready_pod(pod, cache, events))
 }
 
@@ -78,7 +83,39 @@ fn node_start_time(pod: &PodRow, cache: &ClusterCache) -> ObjectTime {
     cache.nodes.get("", &pod.node_name).map(|node| node.ready_transition_time).unwrap_or_default()
 }
 
-fn allowed_unready_time(pod: &PodRow, events: &EventIndex<'_>, now: Timestamp) -> SignedDuration {
+/// A server that answers its probe with a client error has started, so waiting does not help.
+fn is_probe_refused(pod: &PodRow, events: &EventIndex<'_>) -> bool {
+    let event = events.of_pod(pod).find(|event| event.reason == "Unhealthy");
+    event.is_some_and(|event| event.message.contains("HTTP probe failed with statuscode: 4"))
+}
+
+/// How long a container may run without being ready, according to its manifest. An extreme delay is probably a mistake.
+fn expected_start_time(pod: &PodRow, cache: &ClusterCache, events: &EventIndex<'_>) -> SignedDuration {
+    let initial_delay = pod.health.unready_container.as_ref().map(|container| container.initial_delay);
+    let initial_delay =
+        initial_delay.filter(|delay| *delay < slow_start_delay()).map(|delay| delay + error_delay() * 2);
+    let deadline = cache.replicated_workload(&cache.workload_of(pod)).and_then(|row| row.raised_deadline);
+    let declared_time = initial_delay.max(deadline).filter(|_| !is_probe_refused(pod, events));
+    declared_time.unwrap_or_default().max(start_delay())
+}
+
+/// Whether nothing distinguishes a pod that is late from a healthy pod that starts slowly.
+pub(super) fn may_be_starting(pod: &PodRow, events: &EventIndex<'_>, now: Timestamp) -> bool {
+    let health = &pod.health;
+    health.failure.is_none()
+        && !is_probe_refused(pod, events)
+        && health.unready_container.as_ref().is_some_and(|container| {
+            container.start_time.is_within(plausible_start_time(), now)
+                && !is_clearly_before(container.start_time, health.transition_time)
+        })
+}
+
+fn allowed_unready_time(
+    pod: &PodRow,
+    cache: &ClusterCache,
+    events: &EventIndex<'_>,
+    now: Timestamp,
+) -> SignedDuration {
     if let Some(failure) = &pod.health.failure {
         return if failure.stage == FailureStage::WaitsForVolumeMove {
             slow_start_delay()
@@ -92,7 +129,8 @@ fn allowed_unready_time(pod: &PodRow, events: &EventIndex<'_>, now: Timestamp) -
             error_delay()
         }
         Some(container)
-            if container.awaits_startup_probe || container.start_time.is_within(start_delay(), now) =>
+            if (container.awaits_startup_probe && !is_probe_refused(pod, events))
+                || container.start_time.is_within(expected_start_time(pod, cache, events), now) =>
         {
             slow_start_delay()
         }
@@ -126,6 +164,11 @@ pub(super) fn diagnose_unready_pod(pod: &PodRow, cache: &ClusterCache, events: &
         let failure = match &pod.health.unready_container {
             Some(container) => PodFailure::new(match container.is_init {
                 true => format!("The init container {} has not finished.", container.name),
+                false if container.initial_delay >= start_delay() => format!(
+                    "The container {} runs, but is not ready. One of its probes has an initial delay of {}.",
+                    container.name,
+                    format_duration(container.initial_delay)
+                ),
                 false => format!("The container {} runs, but is not ready.", container.name),
             })
             .with_stage(FailureStage::Running { container: container.name.clone() }),

@@ -12,7 +12,24 @@ use crate::object_key::ObjectKey;
 
 /// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
 pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
-    fault.kind == "Service" && !fault.is(ProblemKind::NoAddress) && !fault.is(ProblemKind::KeepsWarning)
+    fault.kind == "Service"
+        && !fault.is(ProblemKind::NoAddress)
+        && !fault.is(ProblemKind::KeepsWarning)
+        && !is_flow_fault(fault)
+}
+
+fn is_flow_fault(fault: &ObjectFault) -> bool {
+    fault.is(ProblemKind::ConnectionsFail) || fault.is(ProblemKind::LookupsFail)
+}
+
+/// Failed connections and lookups often tell why a pod crashes or waits. Returns false if they are a problem of their own.
+fn join_earlier_problem(problems: &mut ProblemCollector, key: &ObjectKey, fault: &ObjectFault) -> bool {
+    if let Some(cause) = problems.find_problem(ProblemKind::PodsFail, key) {
+        problems.add_fact(cause, &fault.explanation);
+        return true;
+    }
+    fault.kind != "Node"
+        && problems.cause_of(key).is_some_and(|cause| problems.is_other_outage(cause, &fault.reason))
 }
 
 /// A fault that several nodes report is listed once.
@@ -29,8 +46,7 @@ pub(super) fn add_reported_problems(
             continue;
         }
         let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
-        // Another problem of the workload says more than its failed connections.
-        if fault.is(ProblemKind::ConnectionsFail) && problems.cause_of(&key).is_some() {
+        if is_flow_fault(fault) && join_earlier_problem(problems, &key, fault) {
             continue;
         }
         if fault.kind == "Pod" && (fault.is(ProblemKind::MountFails) || fault.is(ProblemKind::KeepsWarning)) {
@@ -79,7 +95,8 @@ pub(super) fn add_reported_problem(
     let diagnosis = Diagnosis::new(&fault.explanation, fault.remedy())
         .with_severity(fault.severity())
         .with_detail(&fault.detail);
-    let cause = problems.add_problem_with_key(id, key, diagnosis);
+    let cause =
+        problems.add_problem_with_key(id, key, Diagnosis { is_expiring: fault.is_expiring, ..diagnosis });
     problems.set_update_impact(cause, update_impact_of(fault));
     problems.add_reporting_node(cause, node_name);
     cause

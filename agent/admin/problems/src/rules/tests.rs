@@ -294,11 +294,13 @@ fn evicted_pod_is_no_problem_once_it_is_replaced() {
 #[test]
 fn pod_joins_the_problem_of_its_claim() {
     let mut cluster = ClusterFixture::new();
-    cluster.put::<PodRow>("app-new", unscheduled_pod());
     cluster.put::<ClaimRow>("data", json!({}));
     let claim = json!({ "kind": "PersistentVolumeClaim", "name": "data" });
     let event = json!({ "reason": "ProvisioningFailed", "message": "MARKER", "involvedObject": claim });
     cluster.put::<EventRow>("event", event);
+    assert!(cluster.problems()[0].diagnosis.is_expiring, "only the event shows the failure");
+    cluster.put::<PodRow>("app-new", unscheduled_pod());
+    assert!(!cluster.problems()[0].diagnosis.is_expiring);
     assert_eq!(cluster.ids(), ["PersistentVolumeClaim/default/data/Unbound"]);
     assert_eq!(object_names(&cluster.problems()[0]), ["data", "app"]);
 }

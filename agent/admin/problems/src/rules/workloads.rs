@@ -7,6 +7,7 @@ use machine_monitor::{ProblemKind, ProblemSeverity, Remedy};
 use super::delays::{error_delay, exhaustion_quiet_time, slow_start_delay, start_delay};
 use super::pods::{
     MAX_CRASH_INTERVAL, diagnose_unready_pod, find_recent_crash, judge_pod, judge_terminating_pod,
+    may_be_starting,
 };
 use super::{ProblemSources, add_pod_with_workload};
 use crate::collector::ProblemCollector;
@@ -80,19 +81,36 @@ fn add_failing_pods(problems: &mut ProblemCollector, workload: &ObjectKey, sourc
         else {
             continue;
         };
-        let diagnosis =
-            add_outcome(diagnosis, workload, sources).with_later_steps(replacement_steps(pod, workload));
+        let is_starting =
+            |pod: &&PodRow| may_be_starting(pod, events, now) && find_recent_crash(pod, cache, now).is_none();
+        let mut unready_pods =
+            pods.iter().filter(|pod| pod.is_active() && !pod.is_ready && !pod.is_terminating());
+        let diagnosis = if !is_stalled && is_starting(pod) && unready_pods.all(is_starting) {
+            describe_late_start(diagnosis, workload)
+        } else {
+            add_outcome(diagnosis, workload, sources).with_later_steps(replacement_steps(pod, workload))
+        };
         let cause =
             problems.add_problem_with_key(workload.problem_key(ProblemKind::PodsFail), pod.key(), diagnosis);
         problems.add_unnamed_object(cause, workload.clone());
     }
 }
 
+/// No step replaces the pod, because its program may be migrating data.
+fn describe_late_start(diagnosis: Diagnosis, workload: &ObjectKey) -> Diagnosis {
+    diagnosis
+        .with_headline(format!("{workload} is not ready yet"))
+        .with_severity(ProblemSeverity::AtRisk)
+        .with_fact("It may still be starting, so wait if its log shows progress.")
+}
+
 /// The steps for a pod that no controller replaces after a correction.
 fn replacement_steps(pod: &PodRow, workload: &ObjectKey) -> Remedy {
     match workload.kind.as_str() {
-// An init container that still runs may be migrating data.
-"StatefulSet" if pod.health.unready_container.as_ref().is_some_and(|container| container.is_init) => { Remedy::new().advise("Wait while the init container makes progress. After a correction, delete the pod") }
+        // An init container that still runs may be migrating data.
+        "StatefulSet" if pod.health.unready_container.as_ref().is_some_and(|container| container.is_init) => {
+            Remedy::new().advise("Wait while the init container makes progress. After a correction, delete the pod")
+        }
         "StatefulSet" => Remedy::new().run(
             "A StatefulSet does not update a pod that is not ready. After a correction, replace the pod, which keeps its claims",
             pod.key().kubectl_command("delete"),
@@ -155,6 +173,8 @@ fn judge_evictions(row: &ReplicatedWorkload, sources: &ProblemSources<'_>) -> Op
     };
     let correction = failure.correction.map_or_else(|| key.describe_step(), |text| key.correction_step(text));
     let diagnosis = Diagnosis::new(failure.explanation, failure.steps.followed_by(correction));
+    // Events expire, and do not tell how long a pod has to run to count as stable.
+    let diagnosis = Diagnosis { is_expiring: row.kind != "Deployment", ..diagnosis };
     Some(diagnosis.with_fact("Earlier pods were evicted too.").with_detail(&failure.detail))
 }
 
@@ -212,6 +232,14 @@ fn find_advice(row: &ReplicatedWorkload, sources: &ProblemSources<'_>) -> Option
         return Some((
             ProblemKind::Suspended,
             diagnosis.with_headline(format!("The rollout of {key} is paused")),
+        ));
+    }
+    if row.rollout == RolloutState::HeldBack {
+        let remedy = key.correction_step("If all pods should get the change, remove `updateStrategy`");
+        let diagnosis = Diagnosis::new("The update strategy keeps the last change from some pods.", remedy);
+        return Some((
+            ProblemKind::Suspended,
+            diagnosis.with_headline(format!("The rollout of {key} waits")),
         ));
     }
     let are_nodes_ready = || sources.cache.nodes.rows().all(|node| node.trouble.is_none());

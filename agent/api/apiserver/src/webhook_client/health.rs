@@ -22,9 +22,16 @@ pub(super) struct FailedCalls(Mutex<HashMap<String, FailedCall>>);
 
 #[derive(Clone)]
 struct FailedCall {
-    /// The calls in a row that have failed in a way that a handshake does not show.
+    /// The calls since the last success that have failed in a way that a handshake does not show.
     bad_answers: u32,
     message: String,
+}
+
+/// Why a webhook does not work.
+pub struct WebhookFailure {
+    pub message: String,
+    /// True if another API server would not find the failure before its own calls fail.
+    pub needs_calls: bool,
 }
 
 impl FailedCalls {
@@ -36,7 +43,7 @@ impl FailedCalls {
             OutboundError::ErrorResponse(_) | OutboundError::Decode(_) | OutboundError::DeadlineExceeded => {
                 earlier_count.saturating_add(1)
             }
-            _ => 0,
+            _ => earlier_count,
         };
         if calls.len() >= MAX_FAILED_WEBHOOKS {
             calls.clear();
@@ -47,7 +54,11 @@ impl FailedCalls {
 
 impl WebhookClient {
     /// A server outside the cluster is contacted only after a call has failed.
-    pub async fn find_failure(&self, services: &dyn ServiceObjects, client_config: &Value) -> Option<String> {
+    pub async fn find_failure(
+        &self,
+        services: &dyn ServiceObjects,
+        client_config: &Value,
+    ) -> Option<WebhookFailure> {
         let url = webhook_url(client_config);
         let last_call = self.failed_calls.0.lock().get(&url).cloned();
         if last_call.is_none() && client_config["url"].is_string() {
@@ -59,15 +70,18 @@ impl WebhookClient {
             let config = self.tls_configs.for_ca_bundle(&bundle)?;
             connect_any_tls(&endpoint.addresses, config, endpoint.tls_server_name).await.map(drop)
         };
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, connect)
+        let bad_call = last_call.filter(|call| call.bad_answers >= MIN_BAD_ANSWERS);
+        let needs_calls = bad_call.is_some() || client_config["url"].is_string();
+        let message = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connect)
             .await
             .unwrap_or(Err(OutboundError::DialTimeout))
         {
-            Ok(()) => last_call.filter(|call| call.bad_answers >= MIN_BAD_ANSWERS).map(|call| call.message),
+            Ok(()) => bad_call?.message,
             Err(error) => {
                 self.failed_calls.record(client_config, Some(&error));
-                Some(describe_error(&error))
+                describe_error(&error)
             }
-        }
+        };
+        Some(WebhookFailure { message, needs_calls })
     }
 }

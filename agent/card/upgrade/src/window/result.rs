@@ -54,7 +54,7 @@ pub struct UpdateResult {
 impl UpdateResult {
     /// Returns the entry for the list of problems, or `None` after a success.
     pub fn to_fault(&self) -> Option<ObjectFault> {
-        let details = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND);
+        let mut details = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND);
         let (kind, advice) = match self.outcome {
             UpdateOutcome::Installed => return None,
             UpdateOutcome::HeldBack => {
@@ -63,10 +63,10 @@ impl UpdateResult {
             UpdateOutcome::Failed => {
                 (ProblemKind::UpdateFailed, "The update is tried again in the next window.")
             }
-            UpdateOutcome::RolledBack => (
-                ProblemKind::UpdateRolledBack,
-                "`kube-config upgrade --status` on that node shows the reason. Wait for the next release.",
-            ),
+            UpdateOutcome::RolledBack => {
+                details = details.inspect("On that node, see the reason", "kube-config upgrade --status");
+                (ProblemKind::UpdateRolledBack, "Wait for the next release.")
+            }
         };
         let remedy = details
             .advise(advice)

@@ -41,7 +41,7 @@ async fn find_fault(api_server: &ApiServer, kind: &str, configuration: Value) ->
         if webhook["failurePolicy"] == "Ignore" || webhook["rules"][0].is_null() {
             continue;
         }
-        let Some(error) = api_server.find_webhook_failure(&webhook["clientConfig"]).await else { continue };
+        let Some(failure) = api_server.find_webhook_failure(&webhook["clientConfig"]).await else { continue };
         let fault = ObjectFault::new(ProblemKind::WebhookFails, kind, "", name);
         let mut remedy = Remedy::new().inspect(
             "See which server the webhook calls",
@@ -62,7 +62,9 @@ async fn find_fault(api_server: &ApiServer, kind: &str, configuration: Value) ->
             webhook["name"].as_str()?
         );
         let remedy = remedy.correct_object(correction, kind, "", name);
-        return Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(error));
+        let fault = fault.with_explanation(explanation).with_remedy(remedy).with_detail(failure.message);
+        // The next leader knows nothing about the calls of this leader.
+        return Some(fault.expiring_if(failure.needs_calls));
     }
     None
 }

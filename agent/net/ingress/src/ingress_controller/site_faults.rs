@@ -80,9 +80,10 @@ pub(crate) fn new_fault(object: &ObjectReference, reason: ProblemKind) -> Object
 /// Returns `None` only for a harmless warning.
 pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> {
     let (reason, effect, remedy) = match problem.reason {
+        "DuplicatePath" if problem.hidden_rule.is_none() => return None,
         "DuplicatePath" => (
             ProblemKind::InvalidRule,
-            "has the same host and path as another Ingress, so only one of them gets the requests",
+            "has the same host and path as another Ingress, which gets the requests",
             "Change the host or path of one of the two Ingresses, or delete the one that you no longer need.",
         ),
         reason if !problem.is_failure() && HARMLESS_REASONS.contains(&reason) => return None,
@@ -94,7 +95,7 @@ pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> 
         "InvalidSecret" => (
             ProblemKind::InvalidSecret,
             "needs a Secret that is missing or not usable, so visitors get an error or a wrong certificate",
-            "Create or correct that Secret. If cert-manager issues it, see `kubectl get certificates -A`.",
+            "Create or correct that Secret. If cert-manager issues it, check its Certificate.",
         ),
         "InvalidBackend" | "UnsupportedBackend" => (
             ProblemKind::InvalidBackend,
@@ -113,7 +114,7 @@ pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> 
     Some(if is_advice { fault.with_severity(ProblemSeverity::Advice) } else { fault })
 }
 
-/// Checks the certificate that visitors of the host get. A proxy in front of the cluster may accept a wrong name.
+/// Checks the certificate that visitors of the host get.
 pub(crate) fn find_wrong_certificate(
     port: &PortRoutes,
     host: &str,
@@ -122,7 +123,7 @@ pub(crate) fn find_wrong_certificate(
     if host.is_empty() || host.contains('*') || has_host_name(port.find_certificate(host)?, host) {
         return None;
     }
-    let fault = new_fault(owner, ProblemKind::InvalidSecret).with_severity(ProblemSeverity::AtRisk);
+    let fault = new_fault(owner, ProblemKind::InvalidSecret);
     let ObjectFault { kind, namespace, name, .. } = &fault;
     let text = format!(
         "Get a certificate with this host among its alternative names, or correct `secretName` in the {kind} {name}"
@@ -253,9 +254,10 @@ pub(crate) fn find_expiry_fault(served: &ServedCertificate, now: Timestamp) -> O
         .words("--key")
         .input(OwnerInput::KeyFile);
     let remedy = Remedy::new()
-        .advise(format!(
-            "If cert-manager renews it, `kubectl -n {namespace} describe certificates` shows why that fails"
-        ))
+        .inspect(
+            "If cert-manager renews it, see why that fails",
+            RemedyCommand::kubectl(namespace, "describe certificates"),
+        )
         .run("Otherwise get a new certificate, and test its files", create.clone().words("--dry-run=client"))
         .then_run(
             "If the test passes, remove the old Secret with its labels and other keys",

@@ -136,7 +136,8 @@ impl RequestHandler {
         let origin = policy.cors.as_ref().and_then(|_| request.headers().get(ORIGIN)).cloned();
         let hsts = policy.hsts.as_ref().filter(|_| routed.is_encrypted);
         let (method, uri) = (request.method().clone(), request.uri().clone());
-        let outcome = self.outcomes.begin_request(&routed);
+        let has_credentials = request.headers().contains_key(AUTHORIZATION);
+        let outcome = self.outcomes.begin_request(&routed, &method, &uri, has_credentials);
         let mut response = match self.answer_directly(&routed, &request) {
             Some(response) => response,
             None => self.serve_request(&routed, request, transfer).await.unwrap_or_else(|response| *response),
@@ -189,6 +190,7 @@ impl RequestHandler {
         };
         let find_on_port = |port: u16| table.ports.get(&port)?.find_route_for_client(&host, &facts);
         let Some(mut route) = find_on_port(connection.port) else {
+            self.outcomes.record_unrouted_request(client, connection.port, &host, &path);
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
         if let Some(met_rules) = request.extensions().get::<HandshakeRules>()

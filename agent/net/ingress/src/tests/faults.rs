@@ -117,12 +117,12 @@ fn certificate_expires_soon_relative_to_its_lifetime() {
 }
 
 #[test]
-fn both_ingresses_with_one_path_have_a_fault() {
+fn only_the_hidden_one_of_two_ingresses_with_one_path_has_a_fault() {
     let first = ingress("a", "web", json!({}), json!([]));
     let mut second = first.clone();
     second["metadata"]["name"] = json!("b");
     let built = build(vec![first, second]);
     let mut faults: Vec<ObjectFault> = built.problems.iter().filter_map(fault_of_problem).collect();
     faults.sort();
-    assert_eq!(summarize(&faults), ["Ingress d/a InvalidRule", "Ingress d/b InvalidRule"]);
+    assert_eq!(summarize(&faults), ["Ingress d/b InvalidRule"]);
 }

@@ -58,7 +58,13 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
         }
     }
     for AnnotationProblem { reason, message, is_refusal } in std::mem::take(&mut annotations.problems) {
-        builder.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal });
+        builder.problems.push(RoutingProblem {
+            object: object.clone(),
+            reason,
+            message,
+            is_refusal,
+            hidden_rule: None,
+        });
     }
     let Some(spec) = ingress.spec.as_ref() else { return };
     // Client certificates are required even if this Ingress is refused, because they also protect other Ingresses of its

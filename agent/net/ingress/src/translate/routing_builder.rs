@@ -14,6 +14,7 @@ pub(crate) use self::ingress_hosts::{CanaryCandidate, PassthroughCandidate};
 pub(crate) use self::site_settings::SiteSettings;
 use crate::auth::client_authority::ClientAuthorityError;
 use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::request_matcher::literal_prefix;
 use crate::routing::service_endpoints::ServiceIndex;
 use crate::routing::table::{PortRoutes, RoutingTable};
 use crate::routing::tls_certificates::CertificateCache;
@@ -52,9 +53,22 @@ pub(crate) struct RoutingProblem {
     pub message: String,
     /// Whether requests get an error because of an annotation.
     pub is_refusal: bool,
+    /// The rule whose requests go to another Ingress.
+    pub hidden_rule: Option<IngressRuleKey>,
+}
+
+fn name_of(object: &ObjectReference) -> NamespacedName {
+    NamespacedName::new(
+        object.namespace.as_deref().unwrap_or_default(),
+        object.name.as_deref().unwrap_or_default(),
+    )
 }
 
 impl RoutingProblem {
+    pub fn new(object: &ObjectReference, reason: &'static str, message: String) -> Self {
+        Self { object: object.clone(), reason, message, is_refusal: false, hidden_rule: None }
+    }
+
     /// Whether visitors notice the problem. The other problems are warnings.
     pub fn is_failure(&self) -> bool {
         self.is_refusal || FAILURE_REASONS.contains(&self.reason)
@@ -76,6 +90,20 @@ pub(crate) struct IngressRuleKey {
     pub path: String,
     pub is_exact: bool,
     pub is_http_only: bool,
+}
+
+impl IngressRuleKey {
+    fn is_served_by(&self, ingress: &NamespacedName, table: &RoutingTable) -> bool {
+        let (host, start) = (self.host.replace('*', "-"), literal_prefix(&self.path));
+        let paths = [start.to_owned(), format!("{}/-", start.trim_end_matches('/'))];
+        let is_served = |port: &PortRoutes| {
+            paths
+                .iter()
+                .filter_map(|path| port.find_page_route(&host, path))
+                .any(|route| route.order.object == *ingress)
+        };
+        table.ports.values().any(is_served)
+    }
 }
 
 /// Collects routes, and the problems of the objects that define them.
@@ -127,6 +155,9 @@ impl<'a> RoutingBuilder<'a> {
         self.complete_ingress_hosts();
         self.site_settings.apply(&mut self.table, self.ports);
         self.table.sort_routes();
+        for RoutingProblem { object, hidden_rule, .. } in &mut self.problems {
+            hidden_rule.take_if(|rule| rule.is_served_by(&name_of(object), &self.table));
+        }
         self.certificates.retain(&self.wanted_secrets);
         (self.table, self.wanted_secrets, self.problems)
     }
@@ -139,19 +170,23 @@ impl<'a> RoutingBuilder<'a> {
 
     /// Tells both Ingresses if another one has the same rule.
     pub fn report_duplicate_rule(&mut self, key: IngressRuleKey, object: &ObjectReference) {
-        let address = format!("{}{}", key.host, key.path);
-        let first = self.ingress_rules.entry(key).or_insert_with(|| object.clone()).clone();
+        let first = self.ingress_rules.entry(key.clone()).or_insert_with(|| object.clone()).clone();
         if first == *object {
             return;
         }
         for (reported, other) in [(object, &first), (&first, object)] {
             let message = format!(
-                "the Ingress {}/{} also has a rule for {address}: the one that restricts access is served, or else the \
+                "the Ingress {} also has a rule for {}{}: the one that restricts access is served, or else the \
                  one with the higher priority, or the older one",
-                other.namespace.as_deref().unwrap_or_default(),
-                other.name.as_deref().unwrap_or_default()
+                name_of(other),
+                key.host,
+                key.path
             );
-            self.report_problem(reported, "DuplicatePath", message);
+            let rule = Some(key.clone());
+            self.problems.push(RoutingProblem {
+                hidden_rule: rule,
+                ..RoutingProblem::new(reported, "DuplicatePath", message)
+            });
         }
     }
 
@@ -184,12 +219,13 @@ impl<'a> RoutingBuilder<'a> {
     }
 
     pub fn report_problem(&mut self, object: &ObjectReference, reason: &'static str, message: String) {
-        self.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal: false });
+        self.problems.push(RoutingProblem::new(object, reason, message));
     }
 
     /// Reports a problem because of which requests get an error.
     pub fn report_refusal(&mut self, object: &ObjectReference, reason: &'static str, message: String) {
-        self.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal: true });
+        self.problems
+            .push(RoutingProblem { is_refusal: true, ..RoutingProblem::new(object, reason, message) });
     }
 
     /// Reports a problem with a Secret, unless the Secret was only not read yet.

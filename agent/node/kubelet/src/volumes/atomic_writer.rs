@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::volumes::ownership::{self, GroupAccess};
 
-const DATA_LINK_NAME: &str = "..data";
+pub(super) const DATA_LINK_NAME: &str = "..data";
 const DEFAULT_FILE_MODE: i32 = 0o644;
 
 /// A file to write to a volume.

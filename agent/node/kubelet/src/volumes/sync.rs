@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy};
+use machine_monitor::{ObjectFault, ProblemKind, ProblemSeverity, Remedy};
 use tokio::sync::watch;
 
 use crate::error_message::ErrorMessage;
@@ -17,6 +17,7 @@ use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::KubernetesEvent;
+use crate::volumes::atomic_writer::DATA_LINK_NAME;
 use crate::volumes::object_sources::{ObjectReadError, ObjectSources};
 use crate::volumes::{self, VolumeError, VolumeMounter};
 
@@ -50,7 +51,8 @@ pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Rece
                 tracing::warn!(pod, %error, "failed to update volumes, trying again every minute");
             }
         }
-        reporter.set(result.as_ref().err().and_then(|error| describe_missing_source(&pod, error)));
+        let missing_source = result.as_ref().err().and_then(|error| describe_missing_source(&pod, error));
+        reporter.set(missing_source.or(find_missing_subpath(&pod, &dir).await));
         has_failed = result.is_err();
     }
 }
@@ -69,6 +71,38 @@ fn describe_missing_source(pod: &Pod, error: &VolumeError) -> Option<ObjectFault
     let fault = ObjectFault::new(ProblemKind::KeepsWarning, "Pod", &namespace, &name).with_explanation(
         format!("The pod {name} mounts {source}, which no longer exists. A new pod cannot start."),
     );
+    Some(fault.with_remedy(Remedy::new().correct_object(text, "Pod", &namespace, &name)))
+}
+
+/// Some charts mount keys that they do not always create, so the fault is only advice.
+async fn find_missing_subpath(pod: &Pod, dir: &PodDir) -> Option<ObjectFault> {
+    let spec = pod.spec.as_ref()?;
+    let is_required = |volume: &&Volume| {
+        volume.config_map.as_ref().is_some_and(|source| source.optional != Some(true))
+            || volume.secret.as_ref().is_some_and(|source| source.optional != Some(true))
+    };
+    for container in &spec.containers {
+        for mount in container.volume_mounts.iter().flatten() {
+            let Some(subpath) = &mount.sub_path else { continue };
+            let path = dir.volume_dir(&mount.name).join(DATA_LINK_NAME).join(subpath);
+            let has_source =
+                spec.volumes.iter().flatten().filter(is_required).any(|volume| volume.name == mount.name);
+            if has_source && matches!(tokio::fs::try_exists(path).await, Ok(false)) {
+                return describe_missing_subpath(pod, &mount.name);
+            }
+        }
+    }
+    None
+}
+
+fn describe_missing_subpath(pod: &Pod, volume: &str) -> Option<ObjectFault> {
+    let (namespace, name) = (pod.namespace()?, pod.name_any());
+    let explanation = format!(
+        "A subPath of the volume {volume} is not a key of its ConfigMap or Secret. A container that starts gets an empty directory instead of the file."
+    );
+    let text = "Correct `subPath`, or add the key and replace the pod";
+    let fault = ObjectFault::new(ProblemKind::KeepsWarning, "Pod", &namespace, &name);
+    let fault = fault.with_explanation(explanation).with_severity(ProblemSeverity::Advice);
     Some(fault.with_remedy(Remedy::new().correct_object(text, "Pod", &namespace, &name)))
 }
 

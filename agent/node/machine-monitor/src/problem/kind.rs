@@ -88,7 +88,8 @@ problem_kinds! {
     StaysTerminating = "StaysTerminating", AtRisk, NO_COMMAND;
     WebhookFails = "WebhookFails", Down, NO_COMMAND;
     ConnectionsFail = "ConnectionsFail", AtRisk, NO_COMMAND;
-    MountFails = "MountFails", Down, NO_COMMAND;
+    LookupsFail = "LookupsFail", AtRisk, NO_COMMAND;
+    MountFails = "MountFails", Down, COMMAND;
     KeepsWarning = "KeepsWarning", AtRisk, NO_COMMAND;
     InvalidManifest = "InvalidManifest", AtRisk, NO_COMMAND;
     ResourceNotReady = "NotReady", AtRisk, NO_COMMAND;
@@ -102,6 +103,7 @@ problem_kinds! {
     WrongTargetPort = "WrongTargetPort", Down, NO_COMMAND;
     BackendNotFound = "BackendNotFound", Down, NO_COMMAND;
     InvalidBackend = "InvalidBackend", Down, NO_COMMAND;
+    NoMatchingRule = "NoMatchingRule", Advice, NO_COMMAND;
     InvalidRule = "InvalidRule", Down, NO_COMMAND;
     InvalidSecret = "InvalidSecret", Down, NO_COMMAND;
     SiteRefused = "Refused", Down, NO_COMMAND;
@@ -171,7 +173,6 @@ problem_kinds! {
     AgentFailed = "agent", Down, NO_COMMAND;
     StartFailed = "start", Down, NO_COMMAND;
     Starting = "starting", AtRisk, NO_COMMAND;
-    LeaderNotFound = "leader", Down, COMMAND;
     ApiUnreachable = "api", Down, NO_COMMAND;
     ApiNotReady = "readyz", Down, NO_COMMAND;
     ApiOverload = "api-overload", AtRisk, NO_COMMAND;

@@ -28,6 +28,10 @@ pub fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
         PodFailure::new("The registry allows no more downloads for some time.").with_steps(edit_settings(
             "Wait, or sign in to the registry: set its `secretName` under `registries`",
         ))
+    } else if contains_any(&["received corrupt message"]) {
+        PodFailure::new("The registry does not answer with HTTPS.").with_steps(edit_settings(
+            "If your own registry uses plain HTTP, set its `insecure` under `registries`",
+        ))
     } else if contains_any(&["peer certificate"]) {
         PodFailure::new("The node does not trust the registry's certificate.").with_steps(edit_settings(
             "Check the node's clock. For your own registry, set its `ca` under `registries`",
@@ -39,13 +43,14 @@ pub fn diagnose_pull_failure(image: &str, message: &str) -> PodFailure {
         "unreachable",
         "error sending request",
         "connect",
+        " answered 5",
     ]) {
         let text = "Check that the registry runs, and that the node's internet connection works";
         let failure = match is_missing {
             true => PodFailure::new(MISSING_IN_ONE_SOURCE)
                 .with_correction("Correct `image:` if its name or tag is wrong"),
-            false => PodFailure::new("The node lacks the image, and cannot reach the registry.")
-                .with_correction("If the registry, the name or the tag is wrong, correct `image:`"),
+            false => PodFailure::new("The node cannot reach the registry, and has no earlier download that the pod may use.")
+                .with_correction("If the registry, the name or the tag is wrong, correct `image:`. For an image that you load from a file, set `imagePullPolicy: IfNotPresent`"),
         };
         failure.with_steps(Remedy::new().physical(text, PhysicalTask::CheckServer))
     } else if is_missing {

@@ -2,9 +2,11 @@
 
 use api_client::pod::pod_condition;
 use k8s_openapi::api::core::v1::Pod;
-use machine_monitor::{PhysicalTask, Remedy};
+use machine_monitor::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
+use resources::rules::storage::pod_claim_names;
 
 use super::{FailureStage, GENERAL_CORRECTION, PodFailure};
+use crate::text::sanitize_name;
 
 /// A reason for which the scheduler rejects a node.
 struct NodeRejection {
@@ -16,6 +18,9 @@ struct NodeRejection {
 }
 
 const DEVICE_SHORTAGE: &str = "Insufficient bramble.io/";
+const WRONG_ARCHITECTURE: &str = "had architecture";
+const WRONG_LABELS: &str = "node affinity/selector";
+const VOLUME_CONFLICT: &str = "PersistentVolume's node affinity";
 
 /// The first reason that applies provides the correction. A selector or a volume excludes most nodes on purpose, so these
 /// reasons come last.
@@ -61,7 +66,7 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
         correction: "Use one replica, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`",
     },
     NodeRejection {
-        texts: &["had architecture"],
+        texts: &[WRONG_ARCHITECTURE],
         predicate: "has a CPU for which the image does not exist",
         correction: "Use an image for the architecture of the nodes",
     },
@@ -81,14 +86,14 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
         correction: "If the pod belongs on that node, remove the taint, or add a toleration",
     },
     NodeRejection {
-        texts: &["node affinity/selector"],
+        texts: &[WRONG_LABELS],
         predicate: "lacks the labels that the pod requires",
         correction: "Label a node, or correct `nodeSelector` and `affinity`",
     },
     NodeRejection {
-        texts: &["PersistentVolume's node affinity"],
+        texts: &[VOLUME_CONFLICT],
         predicate: "lacks a local volume of the pod",
-        correction: "Bring the pod's volumes to one node with `kube-config volume move`, or correct `volumes`",
+        correction: "Bring the pod's volumes to one node, or correct `volumes`",
     },
 ];
 
@@ -112,30 +117,51 @@ pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
             .with_steps(Remedy::new().inspect("See the state of the move", "kube-config volume ls"))
             .with_stage(FailureStage::WaitsForVolumeMove)
     } else {
-        diagnose_rejections(message)
+        diagnose_rejections(pod, message)
     };
     Some(failure.with_detail(message))
 }
 
 /// Nodes are rejected for different reasons, so one reason alone would be wrong for the other nodes.
-fn diagnose_rejections(message: &str) -> PodFailure {
+fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
     let reasons = message.split("preemption:").next().unwrap_or_default().split(", ");
     let mut indexes: Vec<usize> = reasons
+        .clone()
         .filter_map(|reason| {
             NODE_REJECTIONS.iter().position(|known| known.texts.iter().any(|text| reason.contains(text)))
         })
         .collect();
+    let has_unknown_reason = indexes.len() < reasons.count();
     indexes.sort_unstable();
     indexes.dedup();
     let Some(&first) = indexes.first() else {
         return PodFailure::new("No node can run the pod.").with_correction(GENERAL_CORRECTION);
     };
-    let predicates: Vec<&str> = indexes.iter().map(|index| NODE_REJECTIONS[*index].predicate).collect();
+    let mut predicates: Vec<&str> = indexes.iter().map(|index| NODE_REJECTIONS[*index].predicate).collect();
+    predicates.extend(has_unknown_reason.then_some("is excluded for another reason"));
     let mut steps = Remedy::new();
     if message.contains(DEVICE_SHORTAGE) {
         steps = steps.physical("Check that the device is plugged in", PhysicalTask::ReconnectDisk);
     }
+    // The pod could run on another node, and waiting does not make the node of its volume suitable.
+    if message.contains(VOLUME_CONFLICT)
+        && matches!(NODE_REJECTIONS[first].texts, [WRONG_ARCHITECTURE | WRONG_LABELS | VOLUME_CONFLICT])
+    {
+        steps = steps.followed_by(advise_volume_move(pod));
+    }
     PodFailure::new(format!("No node can run the pod. Each node {}.", predicates.join(", or ")))
         .with_steps(steps)
         .with_correction(NODE_REJECTIONS[first].correction)
+}
+
+fn advise_volume_move(pod: &Pod) -> Remedy {
+    let namespace = sanitize_name(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let list = Remedy::new().inspect("See which node has the pod's volumes", "kube-config volume ls");
+    pod_claim_names(pod).map(sanitize_name).fold(list, |remedy, claim| {
+        let command = RemedyCommand::new("kube-config volume move").arg(format!("{namespace}/{claim}"));
+        remedy.run(
+            "If this local volume is on a node that does not suit the pod, move it",
+            command.input(OwnerInput::NodeName),
+        )
+    })
 }

@@ -69,6 +69,7 @@ fn messages_of_the_scheduler_are_explained() {
             "1 node(s) had untolerated taint {a: b}, 2 node(s) didn't match Pod's node affinity/selector.",
             "not tolerate, or lacks the labels",
         ),
+        ("1 Insufficient cpu, 2 something new", "or is excluded for another reason"),
         ("something new", "No node can run the pod"),
     ] {
         let condition = json!({ "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message });
@@ -79,6 +80,24 @@ fn messages_of_the_scheduler_are_explained() {
     let gate = json!({ "type": "PodScheduled", "status": "False", "reason": "SchedulingGated" });
     let gated_pod = parse_pod(json!({ "phase": "Pending", "conditions": [gate] }), None);
     assert_explained(&gated_pod, "waits for another program");
+}
+
+#[test]
+fn volume_on_an_unsuitable_node_is_named() {
+    for (rejection, is_named) in [
+        ("didn't match Pod's node affinity/selector", true),
+        ("had architecture arm", true),
+        ("were unschedulable", false),
+    ] {
+        let message =
+            format!("1 node(s) {rejection}, 1 node(s) didn't match PersistentVolume's node affinity.");
+        let condition = json!({ "type": "PodScheduled", "status": "False", "message": message });
+        let mut pod = parse_pod(json!({ "phase": "Pending", "conditions": [condition] }), None);
+        let volumes = json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "photos" } }]);
+        pod.spec.get_or_insert_default().volumes = serde_json::from_value(volumes).unwrap();
+        let steps = diagnose_pod(&pod).unwrap().steps.to_string();
+        assert_eq!(steps.contains("/photos NODE"), is_named, "{steps}");
+    }
 }
 
 #[test]
@@ -97,6 +116,7 @@ fn failed_image_pulls_are_explained() {
         ("error sending request: invalid peer certificate: UnknownIssuer", "certificate"),
         ("no image for linux/arm64/v8; it has linux/amd64", "for the CPU of this node"),
         ("connect to 192.0.2.1:40404: Connection refused", "cannot reach"),
+        ("client error (Connect): received corrupt message", "does not answer with HTTPS"),
         ("something new", "cannot be downloaded"),
     ] {
         let message = format!("Failed to pull image {image:?}: {image}: {cause}");

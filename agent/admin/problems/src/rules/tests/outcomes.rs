@@ -3,7 +3,7 @@
 use machine_monitor::ProblemSeverity;
 
 use super::*;
-use crate::rows::{CronJobRow, JobRow, StatefulSetRow};
+use crate::rows::{CronJobRow, EndpointSliceRow, JobRow, StatefulSetRow};
 use crate::{CopyState, StrandedClaim, plan_recovery};
 
 const APP_FAILS: [&str; 1] = ["Deployment/default/app/PodsFail"];
@@ -74,10 +74,94 @@ fn starting_application_is_neither_a_problem_nor_proven_to_work() {
     assert_eq!(cluster.ids(), NO_PROBLEMS);
     assert!(!cluster.is_working("Deployment", "app"));
     cluster.put::<PodRow>("app-1", running_pod(false, 4));
-    assert_eq!(cluster.headlines(), ["default/app is down"]);
+    assert_eq!(cluster.headlines(), ["default/app is not ready yet"]);
     cluster.assert_first_says("`kubectl -n default logs app-1 -c c`");
     cluster.put_node("a", node("True", 1));
     assert_eq!(cluster.ids(), NO_PROBLEMS, "the node has just returned");
+}
+
+#[test]
+fn slow_start_is_judged_by_its_manifest_and_the_answer_to_its_probe() {
+    use ProblemSeverity::{AtRisk, Down};
+    for (minutes, initial_delay, deadline, status, expected) in [
+        (4, 0, 600, 503, Some(AtRisk)),
+        (11, 0, 600, 503, Some(Down)),
+        (4, 300, 600, 503, None),
+        (7, 300, 600, 503, Some(AtRisk)),
+        (4, 30_000, 600, 503, Some(AtRisk)),
+        (15, 0, 1200, 503, None),
+        (31, 0, i32::MAX, 503, Some(Down)),
+        (4, 0, 1200, 404, Some(Down)),
+    ] {
+        let (mut cluster, mut pod) = (ClusterFixture::new(), running_pod(false, minutes));
+        pod["spec"]["containers"][0]["readinessProbe"] = json!({ "initialDelaySeconds": initial_delay });
+        cluster.put::<PodRow>("app-1", pod);
+        cluster.put::<DeploymentRow>("app", json!({ "spec": { "progressDeadlineSeconds": deadline } }));
+        let message = format!("Readiness probe failed: HTTP probe failed with statuscode: {status}");
+        cluster.put_event("Pod", "app-1", "Unhealthy", &message);
+        let severity = cluster.problems().first().map(|problem| problem.severity);
+        assert_eq!(severity, expected, "{minutes} {initial_delay} {deadline} {status}");
+    }
+}
+
+#[test]
+fn service_without_a_selector_needs_endpoints_only_for_a_site() {
+    let mut cluster = ClusterFixture::with_application();
+    for name in ["web", "unused"] {
+        cluster.put::<ServiceRow>(name, created(5, json!({ "spec": { "ports": [{ "port": 80 }] } })));
+    }
+    assert_eq!(cluster.ids(), ["Service/default/web/NoEndpoints"]);
+    for (port_name, problem_count) in [("http", 1), ("", 0)] {
+        let slice = json!({ "metadata": { "labels": { "kubernetes.io/service-name": "web" } },
+            "endpoints": [{ "addresses": ["192.0.2.1"] }], "ports": [{ "name": port_name, "port": 80 }] });
+        cluster.put::<EndpointSliceRow>("web", slice);
+        assert_eq!(cluster.ids().len(), problem_count);
+    }
+}
+
+#[test]
+fn states_that_can_be_intended_are_advice() {
+    let mut cluster = ClusterFixture::with_application();
+    let workload = json!({ "status": { "replicas": 1, "readyReplicas": 1 },
+        "spec": { "updateStrategy": { "type": "OnDelete" }, "template": { "metadata": { "labels": { "app": "app" } } } } });
+    cluster.put::<DeploymentRow>("app", workload.clone());
+    assert_eq!(cluster.ids(), NO_PROBLEMS);
+    cluster.put::<StatefulSetRow>("db", workload);
+    cluster.put::<JobRow>("dump", created(5, json!({ "spec": { "suspend": true } })));
+    assert_eq!(
+        cluster.ids(),
+        [
+            "StatefulSet/default/db/Suspended",
+            "Job/default/dump/Suspended",
+            "Service/default/web/KeepsWarning"
+        ]
+    );
+    assert_eq!(cluster.problems()[0].severity, ProblemSeverity::Advice);
+}
+
+#[test]
+fn stopped_database_is_listed_while_its_namespace_has_another_workload() {
+    let (mut cluster, labels) = (ClusterFixture::new(), json!({ "app": "db" }));
+    cluster.put::<ServiceRow>("db", json!({ "spec": { "selector": labels } }));
+    let spec = json!({ "replicas": 0, "template": { "metadata": { "labels": labels } } });
+    cluster.put::<DeploymentRow>("db", json!({ "spec": spec }));
+    assert_eq!(cluster.ids(), NO_PROBLEMS);
+    cluster.put::<DeploymentRow>("app", json!({ "status": { "readyReplicas": 1 } }));
+    assert_eq!(cluster.ids(), ["Deployment/default/db/Suspended"]);
+}
+
+#[test]
+fn job_that_waits_for_its_second_container_is_listed() {
+    let mut cluster = ClusterFixture::new();
+    cluster.put::<JobRow>("dump", created(9, json!({ "metadata": { "uid": "dump" } })));
+    for (minutes, problem_count) in [(1, 0), (5, 1)] {
+        let end = json!({ "terminated": { "exitCode": 0, "finishedAt": minutes_ago(minutes) } });
+        let mut pod = pod_with_state("Running", end);
+        pod["metadata"]["ownerReferences"] =
+            json!([{ "kind": "Job", "name": "dump", "uid": "dump", "controller": true }]);
+        cluster.put::<PodRow>("dump-x", pod);
+        assert_eq!(cluster.ids().len(), problem_count);
+    }
 }
 
 #[test]

@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use http::StatusCode;
+use http::{HeaderMap, Method, StatusCode};
 
 use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
 use crate::routing::filters::RequestFilter;
 use crate::routing::host_map::{includes_host, is_below};
-use crate::routing::request_matcher::{PathMatcher, RequestFacts};
+use crate::routing::request_matcher::{PathMatcher, RequestFacts, TraefikRuleFacts};
 use crate::routing::route_policy::{ClientAddressRules, HttpsRedirect, RoutePolicy};
 
 /// The priority of a route in Traefik, where the highest one wins.
@@ -157,6 +157,17 @@ impl Route {
 }
 
 impl PortRoutes {
+    /// Returns the route of a GET request without headers.
+    pub fn find_page_route(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
+        let traefik = TraefikRuleFacts { host, client: None, encoded_path: path };
+        let headers = &HeaderMap::new();
+        self.find_route(host, &RequestFacts { path, query: None, method: &Method::GET, headers, traefik })
+    }
+
+    pub fn first_route_of_exact_host(&self, host: &str) -> Option<&Arc<Route>> {
+        self.routes.get_exact(host)?.first()
+    }
+
     pub fn find_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
         self.routes.matches(host).fold(None, |chosen: Option<&Arc<Route>>, (labels, routes)| {
             let has_better_route = |chosen: &Arc<Route>| {

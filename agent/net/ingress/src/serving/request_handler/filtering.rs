@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::header::{AUTHORIZATION, ORIGIN, STRICT_TRANSPORT_SECURITY};
 use http::{HeaderMap, HeaderValue, Response};
 
+use super::site_outcomes::SignInResponse;
 use super::{
     EarlyResponse, ProxiedRequest, RequestHandler, RoutedRequest, forbidden_network, invalid_address,
     unauthorized_response,
@@ -105,7 +106,11 @@ impl RequestHandler {
                 }
             }
             RequestFilter::ForwardAuth(auth) if !(auth.is_alternative && is_admitted) => {
-                let cookies = self.authenticate(auth, routed, request, transfer).await?;
+                let cookies =
+                    self.authenticate(auth, routed, request, transfer).await.map_err(|mut denial| {
+                        denial.extensions_mut().insert(SignInResponse);
+                        denial
+                    })?;
                 return Ok(Some(ResponseChange::AuthCookies(auth, cookies)));
             }
             RequestFilter::ForwardAuth(auth) | RequestFilter::SkippedForwardAuth(auth) => {

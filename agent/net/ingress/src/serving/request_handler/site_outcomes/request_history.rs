@@ -7,16 +7,18 @@ use serde::{Deserialize, Serialize};
 
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// A pod without a readiness probe gets requests while its program starts.
-const MIN_AGE_ROUNDS: u32 = 9;
+pub(super) const MIN_AGE_ROUNDS: u32 = 9;
 /// Two restarts of a container are two bursts of failures, and no lasting fault.
-const MIN_FAILED_ROUNDS: u32 = 4;
+pub(super) const MIN_FAILED_ROUNDS: u32 = 4;
 /// The failures among the last 16 requests. One broken replica of three reaches this number.
 const MIN_RECENT_FAILURES: u32 = 5;
 const RECOVERY_ROUNDS: u32 = 3;
 /// Failures that are further apart than an hour do not add up.
-const SUSPECT_ROUNDS: u32 = 360;
+pub(super) const SUSPECT_ROUNDS: u32 = 360;
 /// Visitors may now arrive at another node. So a fault that no probe shows ends after a day without a failure.
-const FAILING_ROUNDS: u32 = 8640;
+pub(super) const FAILING_ROUNDS: u32 = 8640;
+/// In its last hour, such a fault is marked, so that its end is not announced as a repair.
+pub(super) const EXPIRING_ROUNDS: u32 = FAILING_ROUNDS - SUSPECT_ROUNDS;
 const MAX_FAILED_PATHS: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +27,7 @@ pub(super) enum RequestResult {
     Answered(u16),
     /// The proxy has sent this status of a server error.
     Unanswered(u16),
+    SignInFailed,
     /// The client has left before the response.
     Abandoned,
     /// The response says nothing about the application, as with a redirect to HTTPS.
@@ -34,7 +37,7 @@ pub(super) enum RequestResult {
 impl RequestResult {
     /// Any client can cause the statuses 501 and 505 with an unknown method or version.
     pub fn is_failure(self) -> bool {
-        matches!(self, Self::Answered(500 | 502..=504 | 506..) | Self::Unanswered(_))
+        matches!(self, Self::Answered(500 | 502..=504 | 506..) | Self::Unanswered(_) | Self::SignInFailed)
     }
 }
 
@@ -63,7 +66,7 @@ pub(super) struct RequestHistory {
     rounds_since_failure: u32,
 }
 
-fn hash_path(path: &str) -> u64 {
+pub(super) fn hash_path(path: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(path)
 }
 
@@ -121,16 +124,25 @@ impl RequestHistory {
         std::mem::take(&mut self.needs_probe)
     }
 
+    /// The probe bypasses the sign-in, so its success says nothing about the sign-in of other paths.
+    pub fn has_one_odd_path(&self) -> bool {
+        self.has_working_path
+            && self.last_failure != Some(RequestResult::SignInFailed)
+            && matches!(self.failed_paths[..], [path] if path != hash_path("/"))
+    }
+
+    pub fn is_expiring(&self) -> bool {
+        self.rounds_since_failure > EXPIRING_ROUNDS
+    }
+
     /// Returns false if the route works, so that its history can be dropped.
     pub fn finish_round(&mut self) -> bool {
         let has_new_failure = self.rounds_since_failure == 0 && self.last_failure.is_some();
         self.age_rounds += 1;
         self.failed_rounds += u32::from(has_new_failure);
         self.rounds_since_failure += 1;
-        let is_one_odd_path =
-            self.has_working_path && matches!(self.failed_paths[..], [path] if path != hash_path("/"));
         self.is_failing |= has_new_failure
-            && !is_one_odd_path
+            && !self.has_one_odd_path()
             && self.age_rounds >= MIN_AGE_ROUNDS
             && self.failed_rounds >= MIN_FAILED_ROUNDS
             && self.recent_failures.count_ones() >= MIN_RECENT_FAILURES;
@@ -203,6 +215,10 @@ mod tests {
         assert!(run(&mut history, 20, &[("/a", 500), ("/b", 500)], Answered(200)));
         history.record_new_endpoints();
         assert!(run(&mut history, 1000, &[("/scan", 404)], Answered(200)));
+        assert!(!history.is_expiring());
+        assert!(run(&mut history, FAILING_ROUNDS - 1001, &[], Answered(200)) && history.is_expiring());
+        assert!(!run(&mut history.clone(), 1, &[], Answered(200)));
+        history.rounds_since_failure = 1000;
         assert!(!run(&mut history, 1, &[("/a", 200)], Answered(200)));
     }
 
