@@ -285,7 +285,7 @@ impl RequestHandler {
             }
             AuthorizationDecision::Deny(reason) => {
                 trail.record_authorization(false, &reason);
-                self.denied_accounts.record(&user.name, &reason);
+                self.denied_accounts.record(user, attributes, &reason);
                 Err(Status::forbidden(attributes.group, attributes.plural, attributes.name, &reason))
             }
         }

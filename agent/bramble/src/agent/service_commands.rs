@@ -27,7 +27,7 @@ impl NodeAgent {
 }
 
 fn describe_frontend(report: &FrontendReport) -> ServiceListener {
-    let FrontendReport { owner, frontend, traffic, endpoints, problem } = report;
+    let FrontendReport { owner, frontend, traffic, endpoints, problem, .. } = report;
     let describe_endpoint = |endpoint: &forwarder::EndpointStatistics| ServiceEndpoint {
         address: endpoint.address,
         open_connections: endpoint.open_connections,

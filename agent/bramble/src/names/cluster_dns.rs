@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentConfig;
-use crate::names::node_dns_listener::NodeDnsListener;
 use crate::names::node_resolver::{self, NodeResolver};
 use crate::names::resolv_conf;
 use crate::networking::forwarder_process;
@@ -34,6 +33,7 @@ pub struct ClusterDns {
     pub roster: MemberRoster,
     pub watch_health: WatchHealth,
     pub metrics: Arc<DnsMetrics>,
+    pub faults: machine_monitor::ObjectFaultRegistry,
 }
 
 impl ClusterDns {
@@ -52,11 +52,11 @@ impl ClusterDns {
                 .await?;
         let sockets = DnsSockets { udp, tcp };
         let member_names = watch::Sender::new(CustomNames::default());
-        let server = DnsServer::bind(self.dns_config(sockets, member_names.subscribe()))?;
-        let listener = NodeDnsListener::new(server.socket_sender());
+        let mut server = DnsServer::bind(self.dns_config(sockets, member_names.subscribe()))?;
+        let resolves_on_node = self.config.dns.resolve_on_node && listen_for_node(&mut server);
         tokio::select! {
             result = server.run(self.client.clone(), shutdown) => Ok(result?),
-            () = self.configure_node(listener) => Ok(()),
+            () = self.configure_node(resolves_on_node) => Ok(()),
             () = follow_members(self.roster.subscribe(), member_names) => Ok(()),
         }
     }
@@ -79,6 +79,7 @@ impl ClusterDns {
             node_name: self.node_name.clone(),
             watch_health: self.watch_health.clone(),
             metrics: self.metrics.clone(),
+            faults: self.faults.clone(),
             ..DnsConfig::new(
                 vec![self.service_address()],
                 self.settings.domain.clone(),
@@ -93,17 +94,26 @@ impl ClusterDns {
     }
 
     /// Lets the programs of this node use cluster DNS, or stops that. Never returns.
-    async fn configure_node(&self, listener: NodeDnsListener) {
-        if self.config.dns.resolve_on_node {
+    async fn configure_node(&self, resolves_on_node: bool) {
+        if resolves_on_node {
             let (cluster_dns, domain) = (self.service_address().ip(), self.settings.domain.clone());
-            let resolver = NodeResolver { cluster_dns, domain, listener };
-            tokio::join!(resolver.listener.start(), resolver.keep_configured());
+            NodeResolver { cluster_dns, domain }.keep_configured().await;
         }
         if let Err(error) = sys::run_blocking(node_resolver::restore_resolv_conf).await {
             tracing::warn!(error = format_args!("{error:#}"), "cannot restore /etc/resolv.conf");
         }
         std::future::pending().await
     }
+}
+
+/// Returns whether the server receives the queries of this node's programs.
+fn listen_for_node(server: &mut DnsServer) -> bool {
+    let result =
+        DnsSockets::bind(network::NODE_DNS_LISTEN_ADDRESS.into()).map(|sockets| server.add_sockets(sockets));
+    if let Err(error) = &result {
+        tracing::warn!(error = error as &dyn std::error::Error, "service names do not resolve on this node");
+    }
+    result.is_ok()
 }
 
 /// Publishes the names and addresses of all nodes after each change, as k3s does with `NodeHosts`. Never returns.

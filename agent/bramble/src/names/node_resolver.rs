@@ -5,6 +5,7 @@
 //!   interface of the cluster IPs is deleted.
 //! * Otherwise the agent becomes the first server in `/etc/resolv.conf`, whatever program manages this file. While the
 //!   agent is not running, programs ask the next server without delay.
+//! * Both apply if systemd-resolved runs without its stub, as on cards. Programs then ask it through NSS, or read the file.
 //! * Another resolver on this node, such as dnsmasq, is not changed: it may read the same file, and would then ask the
 //!   agent, which would ask the resolver.
 
@@ -15,15 +16,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use network::CLUSTER_IP_INTERFACE;
 use state_file::StateFileError;
 use sys::{Backoff, DirectoryWatch};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use crate::names::node_dns_listener::NodeDnsListener;
-use crate::names::resolv_conf::{NODE_DNS_ADDRESS, add_node_dns, parse_nameservers, remove_node_dns};
+use crate::names::resolv_conf::{
+    NODE_DNS_IP, SYSTEMD_RESOLV_CONF, add_node_dns, parse_nameservers, remove_node_dns,
+};
 
 const RESOLV_CONF_DIRECTORY: &str = "/etc";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -56,14 +58,14 @@ enum ResolverKind {
 fn detect_resolver(resolv_conf: &str, cluster_dns: IpAddr) -> ResolverKind {
     let servers: Vec<IpAddr> = parse_nameservers(resolv_conf).collect();
     let is_systemd_resolved = |ip: &IpAddr| SYSTEMD_RESOLVED_ADDRESSES.contains(&ip.to_string().as_str());
-    let is_other_local = |ip: &&IpAddr| ip.is_loopback() && **ip != NODE_DNS_ADDRESS;
+    let is_other_local = |ip: &&IpAddr| ip.is_loopback() && **ip != NODE_DNS_IP;
     match servers.first() {
         None => ResolverKind::NoServer,
         _ if servers.iter().any(is_systemd_resolved) => ResolverKind::SystemdResolved,
         _ if servers.contains(&cluster_dns) => ResolverKind::ClusterDns,
         Some(first) => match servers.iter().find(is_other_local) {
             Some(address) => ResolverKind::OtherLocalResolver(*address),
-            None if *first == NODE_DNS_ADDRESS => ResolverKind::Agent,
+            None if *first == NODE_DNS_IP => ResolverKind::Agent,
             None => ResolverKind::NameServers,
         },
     }
@@ -74,7 +76,6 @@ pub struct NodeResolver {
     pub cluster_dns: IpAddr,
     /// The cluster's domain.
     pub domain: String,
-    pub listener: NodeDnsListener,
 }
 
 impl NodeResolver {
@@ -128,18 +129,13 @@ impl NodeResolver {
     /// Configures the resolver. Returns its kind, and whether its configuration has changed. `last_kind` is the result
     /// of the last call.
     async fn configure(&self, last_kind: Option<ResolverKind>) -> Result<(ResolverKind, bool)> {
-        let Self { cluster_dns, domain, .. } = self;
-        let kind = detect_resolver(&read_etc_resolv_conf().await?, *cluster_dns);
-        if matches!(kind, ResolverKind::NameServers | ResolverKind::Agent) && !self.listener.start().await {
-            sys::run_blocking(restore_resolv_conf).await?;
-            bail!(
-                "another program uses port 53 of {NODE_DNS_ADDRESS}: let it forward the domains {domain} and \
-                 {SHORT_SERVICE_DOMAIN} to {cluster_dns}"
-            );
+        let target = tokio::fs::canonicalize(RESOLV_CONF).await;
+        // This comes before the file is read, because systemd-resolved writes the file again after each setting.
+        if last_kind.is_none() && target.is_ok_and(|target| target == Path::new(SYSTEMD_RESOLV_CONF)) {
+            self.configure_systemd_resolved().await?;
         }
-        // After a boot, the listener starts late, and another program may have changed the file in the meantime.
         let text = read_etc_resolv_conf().await?;
-        let kind = detect_resolver(&text, *cluster_dns);
+        let kind = detect_resolver(&text, self.cluster_dns);
         match kind {
             ResolverKind::SystemdResolved if last_kind != Some(kind) => {
                 self.configure_systemd_resolved().await?;
@@ -162,7 +158,7 @@ impl NodeResolver {
     }
 
     fn log_resolver(&self, kind: ResolverKind) {
-        let Self { cluster_dns, domain, .. } = self;
+        let Self { cluster_dns, domain } = self;
         match kind {
             ResolverKind::OtherLocalResolver(address) => tracing::info!(
                 "programs of this node resolve names at {address}. For the names of services, let this resolver forward \

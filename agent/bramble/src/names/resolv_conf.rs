@@ -3,26 +3,42 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// The address at which the agent answers DNS queries of this node's programs. If the agent is not running, the kernel
-/// refuses the queries, and programs ask the next server without delay.
-pub const NODE_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 98);
+use crate::names::fallback_server::{find_fallback_server, is_local_server_running};
+
+pub const NODE_DNS_IP: Ipv4Addr = *network::NODE_DNS_ADDRESS.ip();
 const NODE_DNS_COMMENT: &str =
     "# Bramble resolves the names of services, and asks the servers below about others.";
 
-/// systemd-resolved writes the real servers to the second file. The first one may only name its local stub.
-const RESOLV_CONF_PATHS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+/// systemd-resolved writes the real servers to this file. `/etc/resolv.conf` may only name its local stub.
+pub const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// The node's resolver configuration in the format of resolv.conf(5). If possible, it has servers that pods
 /// can reach.
 pub fn read_resolv_conf() -> String {
-    let read = |path| remove_node_dns(&std::fs::read_to_string(path).unwrap_or_default());
-    select_resolv_conf(RESOLV_CONF_PATHS.map(read))
+    let text = read_without_agent();
+    let servers: Vec<IpAddr> = parse_nameservers(&text).collect();
+    // A pod keeps its file. If a pod with the node's network starts before DHCP has answered, the agent gives it the
+    // answers of the later servers.
+    let further_server =
+        if servers.is_empty() { Some(NODE_DNS_IP.into()) } else { find_fallback_server(&servers) };
+    match further_server {
+        Some(server) => format!("{text}\nnameserver {server}\n"),
+        None => text,
+    }
 }
 
 pub fn nameserver_addresses() -> Vec<SocketAddr> {
     // A program that writes the file can format the agent's own line in another way.
-    let is_other_server = |ip: &IpAddr| *ip != NODE_DNS_ADDRESS;
-    parse_nameservers(&read_resolv_conf()).filter(is_other_server).map(|ip| SocketAddr::new(ip, 53)).collect()
+    let mut servers: Vec<IpAddr> =
+        parse_nameservers(&read_without_agent()).filter(|ip| *ip != NODE_DNS_IP).collect();
+    // The router must not overtake a running Pi-hole that is slow: the router blocks nothing, and lacks the local names.
+    servers.extend(find_fallback_server(&servers).filter(|_| !is_local_server_running()));
+    servers.into_iter().map(|ip| SocketAddr::new(ip, 53)).collect()
+}
+
+fn read_without_agent() -> String {
+    let read = |path| remove_node_dns(&std::fs::read_to_string(path).unwrap_or_default());
+    select_resolv_conf(["/etc/resolv.conf", SYSTEMD_RESOLV_CONF].map(read))
 }
 
 /// Selects the file with servers that pods can reach. A loopback address does not work, because each pod has
@@ -50,12 +66,12 @@ pub fn add_node_dns(text: &str) -> String {
     let is_nameserver = |line: &str| line.trim_start().starts_with("nameserver");
     let offset = text.split_inclusive('\n').take_while(|line| !is_nameserver(line)).map(str::len).sum();
     let (before, after) = text.split_at(offset);
-    format!("{before}{NODE_DNS_COMMENT}\nnameserver {NODE_DNS_ADDRESS}\n{after}")
+    format!("{before}{NODE_DNS_COMMENT}\nnameserver {NODE_DNS_IP}\n{after}")
 }
 
 /// Undoes [`add_node_dns`].
 pub fn remove_node_dns(text: &str) -> String {
-    let own_server = format!("nameserver {NODE_DNS_ADDRESS}");
+    let own_server = format!("nameserver {NODE_DNS_IP}");
     let is_own_line = |line: &str| line.trim_end() == NODE_DNS_COMMENT || line.trim_end() == own_server;
     text.split_inclusive('\n').filter(|line| !is_own_line(line)).collect()
 }

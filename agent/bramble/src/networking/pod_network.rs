@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -59,6 +60,8 @@ pub struct NodePodNetwork {
     pub service_namespace: ClusterIpNamespace,
     policy_enforcer: PolicyEnforcerHandle,
     pub start_gate: PodStartGate,
+    /// Set when packets to a pod or Service get no answer, and cleared when probe pods test the paths.
+    pub has_silent_path: Arc<AtomicBool>,
     /// The kubelet can report these addresses before the network is up. `attach` passes them to the network.
     previous_addresses: Arc<parking_lot::Mutex<BTreeMap<String, Ipv4Addr>>>,
     /// The service ranges that this node can serve, IPv4 first.
@@ -248,6 +251,7 @@ impl PodNetworkController {
             service_namespace: service_namespace.clone(),
             policy_enforcer,
             start_gate: PodStartGate::default(),
+            has_silent_path: Arc::default(),
             service_cidrs: state.settings.service_cidrs(),
             secondary_address,
         };

@@ -23,6 +23,8 @@ use crate::networking::pod_network::NodePodNetwork;
 /// The paths on the kubelet's port.
 const PROBE_POD_PATH: &str = "/pod-network/probe-pod";
 const POD_PATHS_PATH: &str = "/pod-network/paths";
+const FIREWALL_PATH: &str = "/pod-network/firewall";
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_POD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a probe pod stays after another node has asked for it. Its probes take at most 11 seconds.
 const PROBE_POD_LIFETIME: Duration = Duration::from_secs(20);
@@ -43,7 +45,9 @@ impl PodPathProber {
     /// The routes for other nodes.
     pub fn router(self: Arc<Self>) -> Router {
         let own_paths = |State(prober): State<Arc<Self>>| async move { Json(prober.probe_own_paths().await) };
+        let has_firewall = |State(prober): State<Arc<Self>>| async move { Json(prober.has_firewall().await) };
         Router::new()
+            .route(FIREWALL_PATH, get(has_firewall))
             .route(PROBE_POD_PATH, get(serve_probe_pod))
             .route(POD_PATHS_PATH, get(own_paths))
             .with_state(self)
@@ -108,16 +112,34 @@ impl PodPathProber {
         };
         let (pod, interface) = (&self.start_probe_pod().await?, &interface);
         let probe = |target: IpAddr| async move {
+            let largest_packet = pod.find_largest_packet(target).await?;
+            let firewall_nodes =
+                if largest_packet.is_none() { self.find_firewalls(node).await } else { Vec::new() };
             anyhow::Ok(PodPathResult::Probed(PodPathProbe {
                 transport,
                 interface: interface.clone(),
                 interface_mtu,
                 pod_mtu: pod.mtu,
                 is_ipv6: target.is_ipv6(),
-                largest_packet: pod.find_largest_packet(target).await?,
+                largest_packet,
+                firewall_nodes,
             }))
         };
         try_join_all(targets.into_iter().map(probe)).await
+    }
+
+    /// Returns which of this node and `other_node` have a firewall. An older agent does not tell.
+    async fn find_firewalls(&self, other_node: &str) -> Vec<String> {
+        let has_other = self.request(other_node, FIREWALL_PATH, FIREWALL_TIMEOUT).await.unwrap_or(false);
+        let mut nodes = Vec::from_iter(self.has_firewall().await.then(|| self.nodes.own_name.clone()));
+        nodes.extend(has_other.then(|| other_node.to_owned()));
+        nodes.sort();
+        nodes
+    }
+
+    async fn has_firewall(&self) -> bool {
+        let Some(network) = self.network.current_network() else { return false };
+        network.has_firewall().await
     }
 
     /// Returns the addresses of another node's probe pod that this node's pods can use.

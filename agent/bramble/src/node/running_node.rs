@@ -189,7 +189,7 @@ impl RunningNode {
         );
         let address_section = starter.start_settings(backups.clone())?;
         starter.start_upgrader();
-        starter.start_outcome_reports(&kubelet, &metrics);
+        starter.start_outcome_reports(&kubelet, &pod_network, &metrics);
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
         starter.spawner.spawn_until_shutdown(ledger.clone().run(problems.clone()));

@@ -1,10 +1,9 @@
 //! Finds what does not work on this node although no part has failed, and reports it for the list of problems.
 
+pub(crate) mod flows;
 pub(crate) mod free_space;
 pub(crate) mod mounts;
 pub(crate) mod outside_names;
 pub(crate) mod packet_loss;
-pub(crate) mod pod_connections;
 pub(crate) mod pod_reachability;
 pub(crate) mod restarts;
-mod tcp_activity;

@@ -210,13 +210,18 @@ fn describe_failure(node: &str, mount: &RunningMount, failure: MountFailure) -> 
                 PhysicalTask::ReconnectDisk,
             ),
     };
-    if failure != MountFailure::Full {
-        let text = format!(
-            "When the source is in order, replace the pod. If a workload owns the pod, `{}` does that",
-            fault.kubectl_command("delete", "pod")
-        );
-        remedy = remedy.correct_object(text, "Pod", namespace, pod);
-    }
+    remedy = match failure {
+        MountFailure::Full => remedy,
+        _ if mount.has_controller => {
+            remedy.run("When the source is in order, replace the pod", fault.kubectl_command("delete", "pod"))
+        }
+        _ => remedy.correct_object(
+            "When the source is in order, create the pod again from its manifest",
+            "Pod",
+            namespace,
+            pod,
+        ),
+    };
     fault
         .with_explanation(format!("The volume {} of the pod {pod} on {node} {state}.", spec.name))
         .with_severity(severity)

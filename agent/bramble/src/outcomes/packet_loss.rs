@@ -17,6 +17,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 /// The kernel would repeat a lost SYN after one second.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 const PROBES_PER_ROUND: u32 = 16;
+/// On a link without recent losses, a round ends after this many probes if all have arrived.
+const PROBES_OF_HEALTHY_LINK: u32 = 3;
 const MIN_LOST_PROBES: u32 = 2;
 /// After this many losses in a row, the node is off or unreachable, which other rules report.
 const MAX_LOSSES_IN_A_ROW: u32 = 8;
@@ -40,7 +42,9 @@ pub async fn report_packet_loss(
             let mut link = earlier.unwrap_or_default();
             if link.score > 0 || (*is_ready && (earlier.is_none() || index == round % nodes.len())) {
                 let address = SocketAddr::new(peer.address, kubelet_port);
-                link.add_round(sys::run_blocking(move || count_losses(|| is_probe_lost(address))).await);
+                link.add_round(
+                    sys::run_blocking(move || count_losses(link, || is_probe_lost(address))).await,
+                );
             }
             if link.is_lossy {
                 lossy_peers.push(peer.name.as_str());
@@ -59,9 +63,12 @@ fn is_probe_lost(address: SocketAddr) -> bool {
 }
 
 /// Returns `None` if the node is silent.
-fn count_losses(mut is_lost: impl FnMut() -> bool) -> Option<u32> {
+fn count_losses(link: LinkHistory, mut is_lost: impl FnMut() -> bool) -> Option<u32> {
     let (mut losses, mut losses_in_a_row) = (0, 0);
-    for _ in 0..PROBES_PER_ROUND {
+    for sent in 0..PROBES_PER_ROUND {
+        if sent == PROBES_OF_HEALTHY_LINK && losses == 0 && link.score == 0 {
+            break;
+        }
         (losses, losses_in_a_row) = if is_lost() { (losses + 1, losses_in_a_row + 1) } else { (losses, 0) };
         if losses_in_a_row == MAX_LOSSES_IN_A_ROW {
             return None;
@@ -115,7 +122,7 @@ mod tests {
         let mut link = LinkHistory::default();
         for pattern in rounds {
             let mut probes = pattern.chars().cycle();
-            link.add_round(count_losses(|| probes.next() == Some('x')));
+            link.add_round(count_losses(link, || probes.next() == Some('x')));
         }
         link.is_lossy
     }
@@ -125,6 +132,17 @@ mod tests {
         assert!(!is_lossy_after(&["x.."; 3]));
         assert!(is_lossy_after(&["x..", "x..", "x..", "x..", ".", "."]));
         assert!(!is_lossy_after(&[["x.."; 4], ["."; 4]].concat()));
+    }
+
+    #[test]
+    fn healthy_link_gets_few_probes() {
+        let mut sent = 0;
+        let is_lost = || {
+            sent += 1;
+            false
+        };
+        assert_eq!(count_losses(LinkHistory::default(), is_lost), Some(0));
+        assert_eq!(sent, PROBES_OF_HEALTHY_LINK);
     }
 
     #[test]

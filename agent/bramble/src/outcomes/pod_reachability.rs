@@ -1,15 +1,19 @@
 //! Reports the ready nodes whose pods cannot be reached from this node. Each round connects to the pod gateway of one node.
-//! A firewall can drop only that connection, so probe pods confirm a failure.
+//! Probe pods confirm a failure. They also test the paths after a sign that only forwarded or only large packets get lost.
 
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_socket::PodPathResult;
+use agent_socket::{PodPathProbe, PodPathResult};
 use machine_monitor::{
-    ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, Remedy, scale_problem_delay,
+    ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, Remedy, RemedyCommand, scale_problem_delay,
 };
 use network::PeerNode;
+use resources::rules::pod_gateways::ipv4_pod_gateway;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,6 +28,9 @@ const SILENT_NODE_DELAY: Duration = Duration::from_secs(90);
 const FAULT_DELAY: Duration = Duration::from_secs(75);
 /// Probe pods are expensive, and a firewall would otherwise cause them in each round.
 const FIREWALL_PAUSE: Duration = Duration::from_secs(3600);
+const DISCARD_PORT: u16 = 9;
+const IP_AND_UDP_HEADER_LEN: usize = 28;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct PodReachability {
     pub node_name: String,
@@ -35,7 +42,7 @@ pub struct PodReachability {
 }
 
 /// The result of the last check of a node.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum PeerState {
     Reachable,
     /// Only the probe pods got through, at this time.
@@ -43,6 +50,8 @@ enum PeerState {
     /// Nothing could be tested since this time.
     Silent(Instant),
     Unreachable,
+    /// Probe pods have lost all packets, or the large packets.
+    LosesPackets(PodPathProbe),
 }
 
 impl PodReachability {
@@ -50,6 +59,7 @@ impl PodReachability {
     pub async fn run(self, registry: ObjectFaultRegistry) {
         let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::PodsUnreachable]);
         let mut states = BTreeMap::<String, PeerState>::new();
+        let mut had_firewall = None;
         for round in 0_usize.. {
             tokio::time::sleep(scale_problem_delay(ROUND_INTERVAL)).await;
             // Without a leader, lost nodes stay ready.
@@ -59,25 +69,32 @@ impl PodReachability {
             }
             let mut nodes = self.other_nodes.borrow().clone();
             nodes.retain(|node| node.is_ready);
-            let (earlier_states, mut unreachable) = (std::mem::take(&mut states), Vec::new());
+            let Some(network) = self.network.current_network() else { continue };
+            let has_firewall = network.has_firewall().await;
+            let has_new_firewall = had_firewall.replace(has_firewall) == Some(false) && has_firewall;
+            let is_in_doubt = self.network.has_silent_path.swap(false, Ordering::Relaxed) || has_new_firewall;
+            let mut earlier_states = std::mem::take(&mut states);
             for (index, MonitoredNode { peer, .. }) in nodes.iter().enumerate() {
-                let state = match earlier_states.get(&peer.name).copied() {
+                let state = match earlier_states.remove(&peer.name) {
+                    earlier if is_in_doubt => self.check_peer(peer, earlier, true).await,
                     Some(state @ PeerState::Reachable) if index != round % nodes.len() => state,
                     Some(state @ PeerState::BehindFirewall(time)) if time.elapsed() < FIREWALL_PAUSE => state,
-                    earlier => self.check_peer(peer, earlier).await,
+                    earlier => self.check_peer(peer, earlier, false).await,
                 };
-                if state == PeerState::Unreachable {
-                    unreachable.push(peer.name.as_str());
-                }
                 states.insert(peer.name.clone(), state);
             }
-            reporter.set(self.describe_fault(&unreachable));
+            reporter.set(describe_fault(&self.node_name, &states));
         }
     }
 
-    async fn check_peer(&self, peer: &PeerNode, earlier: Option<PeerState>) -> PeerState {
-        let answer = check_node(self.network.current_network(), peer.clone(), self.kubelet_port).await;
-        match (answer, earlier) {
+    async fn check_peer(&self, peer: &PeerNode, earlier: Option<PeerState>, is_in_doubt: bool) -> PeerState {
+        match (self.connect_to(peer).await, earlier) {
+            (NodeAnswer::InPodNetwork, Some(earlier @ PeerState::LosesPackets(_))) => {
+                self.probe_peer(peer).await.unwrap_or(earlier)
+            }
+            (NodeAnswer::InPodNetwork, _) if is_in_doubt || self.loses_large_packets(peer).await => {
+                self.probe_peer(peer).await.unwrap_or(PeerState::Reachable)
+            }
             (NodeAnswer::InPodNetwork, _) => PeerState::Reachable,
             // A node that boots answers before it has its routes.
             (_, None | Some(PeerState::Reachable)) => PeerState::Silent(Instant::now()),
@@ -88,41 +105,89 @@ impl PodReachability {
                 state
             }
             (NodeAnswer::Nowhere, _) => PeerState::Unreachable,
-            (NodeAnswer::AtNodeAddress, Some(earlier)) => {
-                match self.prober.probe_node(&peer.name).await.unwrap_or_default().first() {
-                    Some(PodPathResult::Probed(probe)) if probe.largest_packet.is_some() => {
-                        let answer =
-                            check_node(self.network.current_network(), peer.clone(), self.kubelet_port);
-                        match answer.await {
-                            NodeAnswer::InPodNetwork => PeerState::Reachable,
-                            _ => PeerState::BehindFirewall(Instant::now()),
-                        }
-                    }
-                    None | Some(PodPathResult::Untested { .. }) => earlier,
-                    Some(_) => PeerState::Unreachable,
+            (NodeAnswer::AtNodeAddress, Some(earlier)) => match self.probe_peer(peer).await {
+                Some(PeerState::Reachable)
+                    if !matches!(self.connect_to(peer).await, NodeAnswer::InPodNetwork) =>
+                {
+                    PeerState::BehindFirewall(Instant::now())
                 }
-            }
+                state => state.unwrap_or(earlier),
+            },
         }
     }
 
-    /// The fault belongs to the cluster, because both ends of a path report it, and neither knows which end is broken.
-    fn describe_fault(&self, unreachable: &[&str]) -> Option<ObjectFault> {
-        let remedy = Remedy::new()
-            .advise("`kube-config check` tests each path, and names the port or route that the path needs")
-            .physical(
-                "Check the firewalls of these nodes, and the network between the nodes",
-                PhysicalTask::CheckNetwork,
-            )
-            .on_node(unreachable.first()?);
-        let explanation = format!(
-            "The pods of {} cannot reach the pods of {}, although the nodes are ready.",
-            self.node_name,
-            unreachable.join(", ")
-        );
-        Some(
-            ObjectFault::of_cluster(ProblemKind::PodsUnreachable)
-                .with_explanation(explanation)
-                .with_remedy(remedy),
-        )
+    async fn connect_to(&self, peer: &PeerNode) -> NodeAnswer {
+        check_node(self.network.current_network(), peer.clone(), self.kubelet_port).await
     }
+
+    /// Returns `None` if the probe pods could not test the path.
+    async fn probe_peer(&self, peer: &PeerNode) -> Option<PeerState> {
+        match self.prober.probe_node(&peer.name).await.ok()?.into_iter().next()? {
+            PodPathResult::Probed(probe) if probe.largest_packet >= Some(probe.pod_mtu) => {
+                Some(PeerState::Reachable)
+            }
+            PodPathResult::Probed(probe) => Some(PeerState::LosesPackets(probe)),
+            PodPathResult::Untested { .. } => None,
+            PodPathResult::NoRoute | PodPathResult::NoKey => Some(PeerState::Unreachable),
+        }
+    }
+
+    /// The kernel of the other node refuses each datagram that arrives at a closed port.
+    async fn loses_large_packets(&self, peer: &PeerNode) -> bool {
+        let Some(network) = self.network.current_network() else { return false };
+        let (source, target) = (network.config().pod_gateway(), ipv4_pod_gateway(peer.pod_cidr));
+        let large = (network.pod_mtu() as usize).saturating_sub(IP_AND_UDP_HEADER_LEN);
+        let arrives = move |length| {
+            exchange_datagram(source, target, length)
+                .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+        };
+        sys::run_blocking(move || !arrives(large) && arrives(1) && !arrives(large)).await
+    }
+}
+
+fn exchange_datagram(source: Ipv4Addr, target: Ipv4Addr, length: usize) -> io::Result<usize> {
+    let socket = UdpSocket::bind((source, 0))?;
+    socket.set_read_timeout(Some(REFUSAL_TIMEOUT))?;
+    socket.connect((target, DISCARD_PORT))?;
+    socket.send(&vec![0; length])?;
+    socket.recv(&mut [0])
+}
+
+/// The fault belongs to the cluster, because both ends of a path report it, and neither knows which end is broken.
+fn describe_fault(node: &str, states: &BTreeMap<String, PeerState>) -> Option<ObjectFault> {
+    let failures = states.iter().filter_map(|(peer, state)| match state {
+        PeerState::Unreachable => Some((peer.as_str(), None)),
+        PeerState::LosesPackets(probe) => Some((peer.as_str(), Some(probe))),
+        _ => None,
+    });
+    let (first_peer, probe) = failures.clone().next()?;
+    let peers = Vec::from_iter(failures.map(|(peer, _)| peer)).join(", ");
+    let mut remedy = Remedy::new().inspect("Test each path", "kube-config check");
+    let mut explanation =
+        format!("The pods of {node} cannot reach the pods of {peers}, although the nodes are ready.");
+    let mut step =
+        "Check the routes, VPNs and packet filters of these nodes, and the network between the nodes"
+            .to_owned();
+    if let Some(PodPathProbe { largest_packet: Some(size), pod_mtu, .. }) = probe {
+        explanation = format!(
+            "Large packets from the pods of {node} to the pods of {first_peer} get lost. The path carries about {size} bytes, but the MTU of the pods is {pod_mtu}."
+        );
+        for end in [node, first_peer] {
+            remedy =
+                remedy.inspect(format!("See the MTU of {end}"), RemedyCommand::new("ip link").on_node(end));
+        }
+        step = "Give the interfaces of all nodes the same MTU, which the switches and VPNs between them have to carry".to_owned();
+    } else if let Some(probe) = probe.filter(|probe| !probe.firewall_nodes.is_empty()) {
+        let nodes = probe.firewall_nodes.join(" and ");
+        explanation = format!("{explanation} A firewall is active on {nodes}.");
+        step = format!(
+            "Let the firewall on {nodes} forward the packets of the interfaces `bram*`. If it already does, check the network between the nodes"
+        );
+    }
+    let remedy = remedy.physical(step, PhysicalTask::CheckNetwork).on_node(first_peer);
+    Some(
+        ObjectFault::of_cluster(ProblemKind::PodsUnreachable)
+            .with_explanation(explanation)
+            .with_remedy(remedy),
+    )
 }

@@ -45,6 +45,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use api_client::watch::WatchHealth;
 use ipnet::IpNet;
+use machine_monitor::ObjectFaultRegistry;
 use tokio::sync::watch;
 
 /// The DNS servers for names outside the cluster. The addresses on which this server listens are ignored.
@@ -78,6 +79,8 @@ pub struct DnsConfig {
     pub node_name: String,
     pub watch_health: WatchHealth,
     pub metrics: Arc<DnsMetrics>,
+    /// Gets the ignored lines of `coredns-custom`.
+    pub faults: ObjectFaultRegistry,
 }
 
 impl DnsConfig {
@@ -98,6 +101,7 @@ impl DnsConfig {
             node_name: String::new(),
             watch_health: WatchHealth::default(),
             metrics: Arc::default(),
+            faults: ObjectFaultRegistry::default(),
         }
     }
 }

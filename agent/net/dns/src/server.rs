@@ -105,8 +105,7 @@ fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::Result<Owned
 #[derive(Debug)]
 pub struct DnsServer {
     sockets: Vec<DnsSockets>,
-    socket_sender: mpsc::Sender<DnsSockets>,
-    added_sockets: mpsc::Receiver<DnsSockets>,
+    added_sockets: Vec<DnsSockets>,
     domain: Name,
     config: DnsConfig,
     config_map_timeout: Duration,
@@ -122,27 +121,25 @@ impl DnsServer {
         for address in config.listen_addresses.iter().filter(|address| Some(**address) != given_address) {
             sockets.push(DnsSockets::bind(*address)?);
         }
-        let (socket_sender, added_sockets) = mpsc::channel(1);
         Ok(Self {
             sockets,
-            socket_sender,
-            added_sockets,
+            added_sockets: Vec::new(),
             domain,
             config,
             config_map_timeout: CONFIG_MAP_TIMEOUT,
         })
     }
 
-    /// The server also answers queries on the sockets that it receives here, at any time.
-    pub fn socket_sender(&self) -> mpsc::Sender<DnsSockets> {
-        self.socket_sender.clone()
+    /// The server also answers queries on these sockets, but does not publish their address as a name server.
+    pub fn add_sockets(&mut self, sockets: DnsSockets) {
+        self.added_sockets.push(sockets);
     }
 
     /// Answers queries until `shutdown`. Returns an error if a task ends earlier, because the server would
     /// then give no or outdated responses. The caller can start a new server.
     pub async fn run(self, client: ApiClient, shutdown: CancellationToken) -> Result<(), DnsError> {
         let (update_sender, updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
-        let watch_health = self.config.watch_health.clone();
+        let (watch_health, faults) = (self.config.watch_health.clone(), self.config.faults.clone());
         let (node_name, member_names) = (self.config.node_name.clone(), self.config.member_names.clone());
         let stop = shutdown.child_token();
         let _stop_thread = stop.clone().drop_guard();
@@ -157,7 +154,7 @@ impl DnsServer {
                 Ok(Err(error)) => Err(DnsError::Thread(error)),
                 _ => Err(DnsError::TaskEnded),
             },
-            () = zone_sync::follow_cluster(client, &node_name, &watch_health, update_sender.clone()) => {
+            () = zone_sync::follow_cluster(client, &node_name, &watch_health, &faults, update_sender.clone()) => {
                 Err(DnsError::TaskEnded)
             }
             () = follow_member_names(member_names, update_sender.clone()) => Err(DnsError::TaskEnded),
@@ -189,7 +186,7 @@ impl DnsServer {
 
     /// Answers queries until a task ends unexpectedly.
     async fn serve(self, mut updates: mpsc::Receiver<NameUpdate>) -> io::Result<()> {
-        let Self { sockets, mut added_sockets, domain, config, config_map_timeout, .. } = self;
+        let Self { sockets, added_sockets, domain, config, config_map_timeout, .. } = self;
         let addresses: Vec<SocketAddr> =
             sockets.iter().map(DnsSockets::local_address).collect::<io::Result<_>>()?;
         let server_ips = addresses.iter().map(SocketAddr::ip).collect();
@@ -206,13 +203,12 @@ impl DnsServer {
             );
         }
         let mut tasks = JoinSet::new();
-        for sockets in sockets {
+        for sockets in sockets.into_iter().chain(added_sockets) {
             serve_sockets(sockets, &handler, &mut tasks)?;
         }
         loop {
             tokio::select! {
                 Some(update) = updates.recv() => handler.apply_update(update),
-                Some(sockets) = added_sockets.recv() => serve_sockets(sockets, &handler, &mut tasks)?,
                 _ = tasks.join_next() => return Err(io::Error::other("a socket is no longer served")),
             }
         }

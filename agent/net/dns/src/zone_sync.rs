@@ -4,6 +4,7 @@ use std::{
     collections::{HashMap, HashSet},
     pin::pin,
     sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
 };
 
 use api_client::watch::{ListWatch, ObjectEvent, ObjectStore, WatchHealth};
@@ -14,11 +15,12 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube_core::Resource;
+use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind, Remedy, UpdateImpact};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use crate::{
-    corefile::{CUSTOM_CONFIG_MAP, CUSTOM_CONFIG_MAP_NAMESPACE, parse_custom_corefile},
+    corefile::{CUSTOM_CONFIG_MAP, CUSTOM_CONFIG_MAP_NAMESPACE, CorefileProblem, parse_custom_corefile},
     local_names::NameUpdate,
     zone::{ServicePart, ZoneChange, parse_endpoint_slice, parse_service},
 };
@@ -28,6 +30,7 @@ pub(crate) async fn follow_cluster(
     client: ApiClient,
     node_name: &str,
     watch_health: &WatchHealth,
+    faults: &ObjectFaultRegistry,
     updates: mpsc::Sender<NameUpdate>,
 ) {
     let services = ListWatch::<Service>::new(ResourceApi::all(client.clone()))
@@ -39,7 +42,7 @@ pub(crate) async fn follow_cluster(
     tokio::select! {
         () = follow_zone_objects(services, &updates, &incomplete_lists) => {}
         () = follow_zone_objects(slices, &updates, &incomplete_lists) => {}
-        () = follow_custom_config_map(client, node_name, &updates) => {}
+        () = follow_custom_config_map(client, node_name, faults, &updates) => {}
         () = send_checkpoints(&progress, &updates) => {}
     }
 }
@@ -168,7 +171,13 @@ fn object_key<K: ZoneObject>(object: &K) -> Option<ObjectKey> {
     Some((object.meta().namespace.clone()?, object.meta().name.clone()?))
 }
 
-async fn follow_custom_config_map(client: ApiClient, node_name: &str, updates: &mpsc::Sender<NameUpdate>) {
+async fn follow_custom_config_map(
+    client: ApiClient,
+    node_name: &str,
+    faults: &ObjectFaultRegistry,
+    updates: &mpsc::Sender<NameUpdate>,
+) {
+    let reporter = faults.add_reporter(Duration::ZERO);
     let (recorder, write_events) = EventRecorder::new(client.clone());
     let store = ObjectStore::<ConfigMap>::default();
     let list_watch = ListWatch::new(ResourceApi::namespaced(client, CUSTOM_CONFIG_MAP_NAMESPACE))
@@ -180,6 +189,7 @@ async fn follow_custom_config_map(client: ApiClient, node_name: &str, updates: &
             let config_map = store.state().pop().unwrap_or_default();
             let (corefile, problems) =
                 parse_custom_corefile(config_map.data.as_ref().unwrap_or(&Default::default()));
+            reporter.set(problems.first().map(describe_ignored_line));
             for problem in problems {
                 tracing::warn!(%problem, "ignored line of ConfigMap {CUSTOM_CONFIG_MAP}");
                 let message = format!("ignored {problem}");
@@ -196,6 +206,19 @@ async fn follow_custom_config_map(client: ApiClient, node_name: &str, updates: &
         () = follow_changes => {}
         () = write_events => {}
     }
+}
+
+fn describe_ignored_line(problem: &CorefileProblem) -> ObjectFault {
+    let (namespace, name) = (CUSTOM_CONFIG_MAP_NAMESPACE, CUSTOM_CONFIG_MAP);
+    let fault = ObjectFault::new(ProblemKind::KeepsWarning, "ConfigMap", namespace, name);
+    let remedy = Remedy::new()
+        .inspect("See the lines", fault.kubectl_command("describe", "configmap"))
+        .correct_object("Correct or remove those lines", "ConfigMap", namespace, name);
+    fault
+        .with_explanation(format!("Cluster DNS ignores lines of the ConfigMap {name}."))
+        .with_remedy(remedy)
+        .with_detail(problem.to_string())
+        .with_update_impact(UpdateImpact::Harmless)
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ mod services;
 
 pub use crate::error::NetworkError;
 pub use crate::filtering::ingress_rules::{INGRESS_MARK, IngressFrontends, network_address_of_gateway};
+pub use crate::filtering::masquerade::{NODE_DNS_ADDRESS, NODE_DNS_LISTEN_ADDRESS};
 pub use crate::filtering::rule_watch::watch_rule_removals;
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
 pub use crate::kernel::address_monitor::{call_on_address_change, watch_addresses};
@@ -292,6 +293,7 @@ impl NodeNetwork {
         let events = kernel::address_monitor::subscribe_to_network_changes(config.node_ip).await?;
         let network = Arc::new_cyclic(|network| {
             tasks.spawn(kernel::address_monitor::restore_routes_on_change(network.clone(), events));
+            tasks.spawn(kernel::address_monitor::maintain_local_routing(network.clone()));
             tasks.spawn(filtering::rule_watch::maintain_rules(network.clone(), removals));
             NodeNetwork {
                 config,
@@ -366,6 +368,11 @@ impl NodeNetwork {
             }
             std::mem::replace(current, state) != *current
         });
+    }
+
+    /// The MTU that a new pod gets.
+    pub fn pod_mtu(&self) -> u32 {
+        self.bridge.pod_mtu()
     }
 
     /// Returns `None` if no peer has this name.

@@ -335,12 +335,6 @@ impl Kubelet {
         links
     }
 
-    /// Returns the active pods that have their own network namespace, each with the path of that namespace.
-    pub fn list_network_namespaces(&self) -> Vec<(Arc<Pod>, PathBuf)> {
-        let path_of = |pod: &Pod| self.node.pod_netns(pod.metadata.uid.as_deref()?);
-        self.active_pods().into_iter().filter_map(|pod| path_of(&pod).map(|path| (pod, path))).collect()
-    }
-
     pub async fn list_running_mounts(&self) -> Vec<RunningMount> {
         volumes::running_mounts::list_running_mounts(&self.node).await
     }
@@ -413,7 +407,6 @@ impl Kubelet {
             node::pod_cgroups::release_cpu_shares(&self.node, shutdown.clone()),
             eviction::ephemeral_storage::enforce_storage_limits(&self.node, shutdown.clone()),
             shutdown.run_until_cancelled(node::plugins::run_plugins(&self.node)),
-            pod::logs::flush_logs_at_shutdown(&*self.node.runtime, &shutdown),
             pod::watch::run_pods(self.node.clone(), shutdown.clone()),
         );
         Ok(())

@@ -37,6 +37,9 @@ pub struct PodPathProbe {
     pub is_ipv6: bool,
     /// The size of the largest packet that has arrived, up to `pod_mtu`. `None` if no packet has.
     pub largest_packet: Option<u32>,
+    /// The ends of the path that are known to have a firewall. They are looked up only if no packet has arrived.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub firewall_nodes: Vec<String>,
 }
 
 /// What carries the packets of pods between two nodes.

@@ -11,22 +11,35 @@ use super::NodeStarter;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::unreachable_nodes::MonitoredNode;
+use crate::outcomes::flows::FlowReporter;
 use crate::outcomes::free_space::{report_disk_space, report_volume_space};
 use crate::outcomes::mounts::report_mounts;
 use crate::outcomes::outside_names::report_outside_names;
 use crate::outcomes::packet_loss::report_packet_loss;
-use crate::outcomes::pod_connections::report_pod_connections;
 use crate::outcomes::pod_reachability::PodReachability;
 use crate::outcomes::restarts::{report_agent_restarts, report_process_restarts};
 use crate::ports::status_pages::NodeMetrics;
 
 impl NodeStarter<'_> {
-    pub(super) fn start_outcome_reports(&self, kubelet: &Arc<Kubelet>, metrics: &NodeMetrics) {
+    pub(super) fn start_outcome_reports(
+        &self,
+        kubelet: &Arc<Kubelet>,
+        network: &NodePodNetwork,
+        metrics: &NodeMetrics,
+    ) {
         let (spawner, config) = (&self.spawner, self.config);
         let (node, faults) = (|| self.state.member.name.clone(), || spawner.faults.objects.clone());
         spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
         spawner.spawn_until_shutdown(report_volume_space(kubelet.clone(), config.data_dir.clone(), faults()));
-        spawner.spawn_until_shutdown(report_pod_connections(kubelet.clone(), faults()));
+        let flows = FlowReporter {
+            node_name: node(),
+            settings: self.state.settings.clone(),
+            kubelet: kubelet.clone(),
+            network: network.clone(),
+            node_ports: [80, 443, config.api_port, config.kubelet_port],
+            proxy: metrics.proxy.clone(),
+        };
+        spawner.spawn_until_shutdown(flows.run(faults()));
         spawner.spawn_until_shutdown(report_mounts(
             node(),
             kubelet.clone(),

@@ -331,6 +331,7 @@ impl NodeStarter<'_> {
             roster: self.plane.roster.clone(),
             watch_health: self.watch_health.clone(),
             metrics: metrics.dns.clone(),
+            faults: self.spawner.faults.objects.clone(),
         };
         self.spawner.spawn_with_restart("dns", move |shutdown| cluster_dns.clone().run(shutdown));
     }

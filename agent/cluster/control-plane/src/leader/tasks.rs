@@ -76,7 +76,7 @@ impl LeaderTasks {
             tracing::debug!("became leader");
             let term_end = shutdown.child_token();
             let mut tasks = self.spawn_tasks(&term_end);
-            let _finder = report_denied_access(self.api_server.clone(), self.store.clone(), &self.faults);
+            let _finder = report_denied_access(self.api_server.clone(), &self.faults);
             let task_failed = tokio::select! {
                 // The tasks also end at a shutdown, which is not a failure.
                 biased;

@@ -26,7 +26,6 @@ use crate::{
 struct TestServer {
     address: SocketAddr,
     updates: mpsc::Sender<NameUpdate>,
-    sockets: mpsc::Sender<DnsSockets>,
     _stop: DropGuard,
 }
 
@@ -42,11 +41,11 @@ fn start_empty_server(upstream: UpstreamServers, custom_names: CustomNames) -> T
 }
 
 fn start_bound_server(server: DnsServer) -> TestServer {
-    let (address, sockets) = (server.sockets[0].local_address().unwrap(), server.socket_sender());
+    let address = server.sockets[0].local_address().unwrap();
     let (updates, update_receiver) = mpsc::channel(64);
     let stop = CancellationToken::new();
     server.start_thread(update_receiver, stop.clone()).unwrap();
-    TestServer { address, updates, sockets, _stop: stop.drop_guard() }
+    TestServer { address, updates, _stop: stop.drop_guard() }
 }
 
 async fn start_server(upstream: Vec<SocketAddr>) -> TestServer {
@@ -346,20 +345,6 @@ async fn queries_are_not_forwarded_to_the_server_itself() {
     let server = start_empty_server(upstream, CustomNames::default());
     OWN_ADDRESS.lock().push(server.address);
     assert_eq!(server.query("example.org.").await.metadata.response_code, ResponseCode::Refused);
-}
-
-#[tokio::test]
-async fn sockets_can_be_added_while_the_server_runs() {
-    let mut names = CustomNames::default();
-    names.add_host("nas.home", "192.168.1.50").unwrap();
-    let mut server = start_empty_server(UpstreamServers::Fixed(Vec::new()), names);
-    assert_eq!(server.query("nas.home.").await.answers.len(), 1);
-    let sockets = DnsSockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    server.address = sockets.local_address().unwrap();
-    server.sockets.send(sockets).await.unwrap();
-    assert_eq!(server.query("nas.home.").await.answers.len(), 1);
-    let query = query_message("nas.home.", RecordType::A);
-    assert_eq!(server.query_over_tcp(&query).await.answers.len(), 1);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Replaces the source address of packets that leave the cluster:
+//! Replaces the source address of packets that leave the cluster, and the port of the node's DNS queries:
 //!
 //! ```text
 //! table ip bramble {    # and `table ip6 bramble`, if pods have IPv6 addresses
@@ -6,10 +6,20 @@
 //!         type nat hook postrouting priority srcnat;
 //!         ip saddr POD_CIDR ip daddr != CLUSTER_CIDR oifname != "bram*" masquerade
 //!     }
+//!     chain node-dns {    # only for IPv4
+//!         type nat hook output priority dstnat;
+//!         ip daddr 127.0.0.98 udp dport 53 dnat to 127.0.0.98:298    # and for TCP
+//!     }
 //! }
 //! ```
+//!
+//! Agents of all versions replace this table at their start. In a table of its own, `node-dns` would remain after a
+//! rollback, and hide an agent that listens on port 53.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use ipnet::IpNet;
+use nix::libc::{IPPROTO_TCP, IPPROTO_UDP};
 
 use crate::NetworkError;
 use crate::filtering::nft::{
@@ -19,6 +29,14 @@ use crate::kernel::links::INTERFACE_PREFIX;
 
 const TABLE_NAME: &str = "bramble";
 const MASQUERADE_CHAIN: &str = "postrouting";
+const NODE_DNS_CHAIN: &str = "node-dns";
+
+/// The address at which the agent answers DNS queries of this node's programs. If the agent is not running, the kernel
+/// refuses the queries, and programs ask the next server without delay.
+pub const NODE_DNS_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 98), 53);
+/// Receives the packets for [`NODE_DNS_ADDRESS`]. A socket with port 53 would keep Pi-hole from binding this port of all
+/// addresses. The port is privileged, so that no other user can answer while the agent is not running.
+pub const NODE_DNS_LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(*NODE_DNS_ADDRESS.ip(), 298);
 
 /// Replaces the whole table of the CIDRs' IP version, so the rule of an earlier configuration disappears.
 pub(crate) async fn replace_masquerade_rule(
@@ -38,7 +56,26 @@ pub(crate) async fn replace_masquerade_rule(
     batch.replace_table(table);
     batch.add_base_chain(table, MASQUERADE_CHAIN, hook);
     batch.add_rule(table, MASQUERADE_CHAIN, rule);
+    if table.family == NftFamily::Ipv4 {
+        add_node_dns_chain(&mut batch, table);
+    }
     batch.commit().await.map_err(NetworkError::MasqueradeRule)
+}
+
+fn add_node_dns_chain(batch: &mut NftBatch, table: NftTable) {
+    let hook =
+        NftHook { chain_type: "nat", hook: NftHook::OUTPUT, priority: NftHook::PRIORITY_DESTINATION_NAT };
+    batch.add_base_chain(table, NODE_DNS_CHAIN, hook);
+    for protocol in [IPPROTO_UDP, IPPROTO_TCP] {
+        let rule = NftRule::new()
+            .match_network(IpField::Destination, Operator::Equal, &IpAddr::V4(*NODE_DNS_ADDRESS.ip()).into())
+            .load_meta(MetaField::TransportProtocol)
+            .compare(Operator::Equal, &[protocol as u8])
+            .load_destination_port()
+            .compare(Operator::Equal, &NODE_DNS_ADDRESS.port().to_be_bytes())
+            .replace_destination(NODE_DNS_LISTEN_ADDRESS);
+        batch.add_rule(table, NODE_DNS_CHAIN, rule);
+    }
 }
 
 /// Whether the rule for this IP version exists, and does not come from a saved ruleset.

@@ -18,11 +18,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::kernel::links;
-use crate::routing::routes;
+use crate::routing::{local_routes, routes};
 use crate::{NetworkError, NodeNetwork};
 
 /// Netlink events come in bursts. All events within this time are handled together.
 pub(crate) const EVENT_BURST_DURATION: Duration = Duration::from_millis(200);
+
+/// The kernel announces neither all lost routes nor changed sysctls to this module.
+const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 const ADDRESS_GROUPS: [MulticastGroup; 2] = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
 
@@ -153,6 +156,22 @@ pub(crate) async fn restore_routes_on_change(network: Weak<NodeNetwork>, mut eve
         let Some(network) = network.upgrade() else { return };
         if let Err(error) = network.restore_peer_routes().await {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot restore routes to other nodes");
+        }
+    }
+}
+
+/// Runs until the network is dropped.
+pub(crate) async fn maintain_local_routing(network: Weak<NodeNetwork>) {
+    let mut has_failed = false;
+    loop {
+        tokio::time::sleep(LOCAL_CHECK_INTERVAL).await;
+        let Some(network) = network.upgrade() else { return };
+        let result = local_routes::restore_local_routing(&network).await;
+        if let (Err(error), false) = (&result, std::mem::replace(&mut has_failed, result.is_err())) {
+            tracing::warn!(
+                error = error as &dyn std::error::Error,
+                "cannot restore routes to pods and services"
+            );
         }
     }
 }

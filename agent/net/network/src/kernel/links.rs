@@ -26,6 +26,7 @@ pub struct NodeIpv6Addresses {
 
 /// All interfaces of this crate on the host have names with this prefix. In those of pods, a hash follows.
 pub(crate) const INTERFACE_PREFIX: &str = sys::CLUSTER_INTERFACE_PREFIX;
+pub(crate) const IP_FORWARD_SYSCTL: &str = "net/ipv4/ip_forward";
 /// The kernel's limit for interface names, without the terminating zero.
 pub(crate) const INTERFACE_NAME_LEN: usize = 15;
 
@@ -362,7 +363,7 @@ pub(crate) async fn configure_namespace_interface(
 
 /// Lets the node forward packets between its pods and other networks.
 pub(crate) fn enable_ip_forwarding() -> Result<(), NetworkError> {
-    set_sysctl("net/ipv4/ip_forward", "1")
+    set_sysctl(IP_FORWARD_SYSCTL, "1")
 }
 
 /// Keeps conntrack from losing track of connections that still work. The sysctls exist once a packet rule uses conntrack.

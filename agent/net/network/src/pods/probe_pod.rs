@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::kernel::netns::NetworkNamespace;
-use crate::routing::paths;
+use crate::routing::{local_routes, paths};
 use crate::{NetworkError, NodeNetwork};
 
 const POD_ID_PREFIX: &str = "probe:";
@@ -49,6 +49,8 @@ impl ProbePod {
     pub async fn start(network: Arc<NodeNetwork>) -> Result<Self, NetworkError> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let pod_id = format!("{POD_ID_PREFIX}{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        // A test must not find a fault that the agent would repair a moment later.
+        local_routes::restore_local_routing(&network).await?;
         let namespace = sys::run_blocking(NetworkNamespace::create).await?;
         let socket = bind_socket(&namespace, network.config.ipv6.is_some(), PROBE_PORT).await?;
         let (stop_sender, stopped) = oneshot::channel::<()>();

@@ -31,9 +31,9 @@ pub(crate) const NODE_SIDE_INTERFACE: &str = "bramble.svc";
 pub(crate) const SERVICE_SIDE_INTERFACE: &str = "node";
 /// The addresses of the two veth interfaces, which the routes need. Packets from the node itself to a service
 /// use the node's side as their source address.
-const NODE_SIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 98, 1);
+pub(crate) const NODE_SIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 98, 1);
 pub(crate) const SERVICE_SIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 98, 2);
-const VETH_PREFIX_LEN: u8 = 30;
+pub(crate) const VETH_PREFIX_LEN: u8 = 30;
 
 /// The network namespace in which the service proxy binds cluster IPs.
 #[derive(Clone, Debug)]

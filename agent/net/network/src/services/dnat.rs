@@ -64,6 +64,11 @@ impl NodeNetwork {
         Ok(std::mem::take(&mut state.earlier_counters))
     }
 
+    /// Whether another program filters the packets that this node receives or forwards.
+    pub async fn has_firewall(&self) -> bool {
+        self.dnat.lock().await.has_firewall
+    }
+
     /// Returns the counters since the last change of the ports.
     pub async fn read_dnat_counters(&self) -> Result<DnatCounters, NetworkError> {
         let state = self.dnat.lock().await;

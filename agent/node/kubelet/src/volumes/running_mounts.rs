@@ -13,6 +13,8 @@ use crate::pod::files::PodDir;
 pub struct RunningMount {
     pub namespace: String,
     pub pod: String,
+    /// True if a controller replaces the pod after its deletion.
+    pub has_controller: bool,
     /// The main process of the container.
     pub pid: u32,
     pub spec: VolumeMount,
@@ -50,6 +52,10 @@ fn describe_mount(state_dir: &Path, pod: &Pod, pid: u32, spec: &VolumeMount) -> 
         RunningMount {
             namespace: pod.namespace().unwrap_or_default(),
             pod: pod.name_any(),
+            has_controller: pod
+                .owner_references()
+                .iter()
+                .any(|owner| owner.controller == Some(true) && owner.kind != "Node"),
             pid,
             spec: spec.clone(),
             host_path,

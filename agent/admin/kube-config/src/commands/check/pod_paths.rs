@@ -84,15 +84,22 @@ fn find_defect(result: &PodPathResult) -> Option<PathDefect> {
 fn find_defect_of_probe(probe: &PodPathProbe) -> Option<PathDefect> {
     let packets = if probe.is_ipv6 { "IPv6 packets" } else { "packets" };
     let Some(largest_packet) = probe.largest_packet else {
-        let forward = "let the nodes' firewalls forward pods (`iifname \"bram*\" accept` and `oifname \"bram*\" accept` \
-                       in an nftables forward chain)";
+        let on_nodes = match probe.firewall_nodes.join(" and ") {
+            nodes if nodes.is_empty() => {
+                "look for routes, routing rules and packet rules of other programs on these nodes".to_owned()
+            }
+            nodes => format!(
+                "let the firewall on {nodes} forward pods (`iifname \"bram*\" accept` and `oifname \"bram*\" accept` \
+                 in an nftables forward chain)"
+            ),
+        };
         let remedy = match probe.transport {
             PodTransport::Route => format!(
-                "{forward}. If the network drops packets with the addresses of pods, as clouds do, set \
+                "{on_nodes}. If the network drops packets with the addresses of pods, as clouds do, set \
                  `encrypt_pod_traffic = true` in /etc/bramble/config.toml"
             ),
             PodTransport::Vxlan { port } | PodTransport::WireGuard { port } => {
-                format!("allow UDP port {port} between the nodes, and {forward}")
+                format!("allow UDP port {port} between the nodes, and {on_nodes}")
             }
         };
         return Some(PathDefect { description: format!("all {packets} of pods are lost"), remedy });
@@ -105,7 +112,7 @@ fn find_defect_of_probe(probe: &PodPathProbe) -> Option<PathDefect> {
             probe.pod_mtu
         ),
         remedy: format!(
-            "lower the MTU on these nodes with `ip link set {interface} mtu {mtu}`, and in their network configuration"
+            "unless the second node has a lower MTU by mistake, lower the MTU on these nodes with `ip link set {interface} mtu {mtu}`, and in their network configuration"
         ),
     })
 }
@@ -116,8 +123,15 @@ mod tests {
 
     fn probed(from: &str, to: &str, transport: PodTransport, largest_packet: Option<u32>) -> PodPath {
         let (interface, interface_mtu, pod_mtu) = ("wg0".to_owned(), 1420, 1370);
-        let probe =
-            PodPathProbe { transport, interface, interface_mtu, pod_mtu, is_ipv6: false, largest_packet };
+        let probe = PodPathProbe {
+            transport,
+            interface,
+            interface_mtu,
+            pod_mtu,
+            is_ipv6: false,
+            largest_packet,
+            firewall_nodes: Vec::new(),
+        };
         PodPath { from: from.into(), to: to.into(), result: PodPathResult::Probed(probe) }
     }
 
@@ -135,6 +149,7 @@ mod tests {
             probed("c", "a", vxlan, Some(1370)),
         ]);
         assert_eq!(lines.len(), 2);
+        assert!(!lines[0].contains("firewall"), "{lines:?}");
         assert!(lines[0].contains("are lost from a to b, from b to a: allow UDP port 8472"), "{lines:?}");
         assert!(lines[1].contains("more than 1300 of 1370 bytes are lost from a to c: "), "{lines:?}");
         assert!(lines[1].contains("`ip link set wg0 mtu 1350`"), "{lines:?}");

@@ -1,0 +1,23 @@
+//! Finds the workloads whose connections or DNS lookups keep failing, and the Services whose clients keep failing.
+//!
+//! ```text
+//! packets ──▶ FlowCapture ── attempts with their outcomes ──▶ FlowHistory ──▶ faults
+//!                            pods and Services (NodeTopology) ──┘
+//! ```
+//!
+//! The packets show what a client experiences, whichever policy, firewall, server or name causes the failure. The crate
+//! sends nothing, and stores nothing on disk.
+
+mod attempts;
+mod capture;
+mod faults;
+mod history;
+mod packet;
+#[cfg(test)]
+mod tests;
+mod topology;
+
+pub use attempts::FlowAttempt;
+pub use capture::FlowCapture;
+pub use history::FlowHistory;
+pub use topology::{ClientPod, FlowOwner, NodeTopology, ServedPort};
