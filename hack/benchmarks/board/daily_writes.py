@@ -29,8 +29,7 @@ WRITEBACK_SECONDS = 45
 # The files and events of new pods are written after this time.
 SETTLE_SECONDS = 2 * WRITEBACK_SECONDS
 REQUEST_INTERVAL = 10
-# `FLUSH_INTERVAL` of the shims' log buffers.
-LOGGING_SECONDS = 600
+LOGGING_SECONDS = 120
 TRACE_INTERVAL = 2
 # `StoreConfig::snapshot_bytes`.
 LOG_BYTES_PER_SNAPSHOT = 4 << 20
@@ -127,7 +126,6 @@ def repeated_requests(*names: str) -> Generator[None]:
 
 
 def sync_cards_for(traces: dict[int, CardTrace], seconds: float) -> None:
-    """Opens no files, because a shim flushes its buffer when the log file is opened."""
     deadline = time.monotonic() + seconds
     while (remaining := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining, TRACE_INTERVAL))
@@ -163,7 +161,7 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from ten earlier minutes, in which no process reads the logs. The cards are synced every 30 s, which
+    The last row is from two other minutes, and has no goal, because each line is written at once. The cards are synced every 30 s, which
     stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
 
     The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal**, which is
@@ -201,13 +199,7 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
             results[node][LOGGING_ROW] = daily
         if restarts != periods:
             sys.exit(f"no steady state: {restarts} restarts in {periods} periods; repeat it on a less busy machine")
-    loads = {TOTAL_ROW: "with a crash loop", LOGGING_ROW: "with logs"}
-    missed = [
-        f"daily writes of node {node} {load}"
-        for row, load in loads.items()
-        for node in results
-        if results[node][row] >= LIMIT_BYTES_PER_DAY
-    ]
+    missed = [f"daily writes of node {node}" for node in results if results[node][TOTAL_ROW] >= LIMIT_BYTES_PER_DAY]
     remark = (
         f"The first total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.\n"
         "These minutes can include the deletion of a downloaded layer, which happens once, 15 minutes after a pull."

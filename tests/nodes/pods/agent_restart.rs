@@ -27,8 +27,7 @@ fn volumes_keep_their_directories_across_restarts() {
 /// The pod `backup` looks for volumes as Velero's node agent does. It uses the claim of the running pod `db`.
 fn check_backup_program_sees_volumes(cluster: &TestCluster) {
     let create_pod = |name: &str, mounts: &str, volumes: &str| {
-        let pod =
-            pod_manifest(name, "echo started; exec sleep 1000000", &format!("volumeMounts: [{mounts}]"));
+        let pod = pod_manifest(name, "exec sleep 1000000", &format!("volumeMounts: [{mounts}]"));
         let pod = pod.replace("spec:\n", &format!("spec:\n  volumes: [{volumes}]\n"));
         apply_manifest(cluster, &pod.replace("Never", "Always"));
         let uid = cluster.wait_for_ready_pod(name).metadata.uid.expect("a UID");
@@ -61,8 +60,6 @@ fn check_backup_program_sees_volumes(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_success(1, "kubectl get events | grep FailedToExposeVolume.*pod/app");
     cluster.run(1, &format!("rm /var/lib/kubelet/pods/{uid}"));
-    // The agent has flushed the buffered line when it stopped. Opening the file here would flush it too.
-    cluster.run(1, &format!("test -s /var/log/pods/*_{uid}/*/0.log"));
     cluster.wait_for_stdout(1, &in_volumes(&format!("cat */{volume}/restored */cache/restored")), "a\nb\n");
 
     // After a power cut, the directory of a pod that no longer exists is removed.

@@ -10,8 +10,7 @@ fn container_logs_are_in_var_log_of_the_node() {
     apply_manifest(cluster, &pod_manifest("speaker", "echo for the collector; exec sleep 1000000", ""));
     // The kubelet creates the link in `/var/log/containers` after the container's start, and then reports the start.
     cluster.wait_for_ready_pod("speaker");
-    // The first reader gets the line that the shim has buffered.
-    cluster.wait_for_success(1, "grep -rqs --include=log-buffer 'for the collector' /run/bramble");
+    cluster.wait_for_log_line("speaker", "for the collector");
     let url = "/api/v1/nodes/node1/proxy/logs/containers/$(cd /var/log/containers; echo speaker_logs_*)";
     cluster.run(1, &format!("kubectl get --raw {url} | grep 'for the collector'"));
     cluster.write_file(

@@ -50,7 +50,6 @@ pub use cgroup::stats::find_block_device;
 pub use cgroup_stats::{CgroupStats, CpuThrottling, DiskIo, PressureStall, StallTime, StatsDetail};
 pub use config::{ANY_REGISTRY, RegistryConfig, RegistryConfigs, RuntimeConfig};
 pub use container::log::{LOG_FILE_MODE, rotated_logs};
-pub use container::log_buffer::open_flushed_log;
 pub use container::spec::seccomp::check_seccomp_profile;
 pub use helper::run_helper_subcommand;
 pub use image::layers::image_sharing::{ClusterRegistry, ImageSharing, ImageSharingGuard};

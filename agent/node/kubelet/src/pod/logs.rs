@@ -8,18 +8,15 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use runtime::{ContainerRuntime, RuntimeContainer};
+use runtime::RuntimeContainer;
 use sys::{ignore_missing, list_directory};
-use tokio_util::sync::CancellationToken;
 
 use crate::container::spec::label;
 
 const MAX_FILE_NAME_LENGTH: usize = 255;
-const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The directories of the container logs on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,16 +163,6 @@ impl LogDirectories {
         }
         Ok(())
     }
-}
-
-/// Makes the shims write the lines that they have in memory when the agent stops. Without systemd, the shims may be killed next.
-pub async fn flush_logs_at_shutdown(runtime: &dyn ContainerRuntime, shutdown: &CancellationToken) {
-    shutdown.cancelled().await;
-    let flush_log = async |container: RuntimeContainer| {
-        // A log that cannot be opened must not prevent the agent's stop.
-        let _ = runtime::open_flushed_log(&container.log_path, SHUTDOWN_FLUSH_TIMEOUT).await;
-    };
-    futures::future::join_all(runtime.list_containers().await.into_iter().map(flush_log)).await;
 }
 
 /// Removes all characters that could lead to a different directory. The API should already have rejected

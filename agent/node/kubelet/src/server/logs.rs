@@ -3,7 +3,6 @@
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Path as UrlPath, Query, Request, State};
@@ -26,8 +25,6 @@ const MAX_LINE_BYTES: u64 = 64 << 10;
 /// Maximum number of log chunks that wait for a slow client.
 const CHUNK_QUEUE_CAPACITY: usize = 16;
 const LOG_CHUNK_BYTES: usize = 32 << 10;
-/// How long a request waits until the shim has written its buffered lines.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum part of a log's end that becomes a termination message, as upstream.
 const TERMINATION_MESSAGE_LOG_BYTES: usize = 2048;
 const TERMINATION_MESSAGE_LOG_LINES: usize = 80;
@@ -251,7 +248,7 @@ async fn stream_log(
     let mut watch =
         followed_container.as_ref().and_then(|_| DirectoryWatch::new(path.parent().unwrap_or(&path)).ok());
     let (tail_lines, is_followed) = (filter.tail_lines, followed_container.is_some());
-    let mut log = match open_log_reader(path, tail_lines).await {
+    let mut log = match sys::run_blocking(move || LogReader::open(&path, tail_lines)).await {
         Ok(reader) => RequestedLog { reader, filter, is_followed },
         Err(error) => {
             // The client sees the error, unless it has disconnected.
@@ -277,12 +274,6 @@ async fn stream_log(
             () = wait_for_change(watch.as_mut()) => {}
         }
     }
-}
-
-async fn open_log_reader(path: PathBuf, tail_lines: Option<u64>) -> io::Result<LogReader> {
-    // The newest file is missing during a rotation, and the reader then begins with the renamed one.
-    let _flushed_file = sys::ignore_missing(runtime::open_flushed_log(&path, FLUSH_TIMEOUT).await)?;
-    sys::run_blocking(move || LogReader::open(&path, tail_lines)).await
 }
 
 async fn wait_for_change(watch: Option<&mut DirectoryWatch>) {

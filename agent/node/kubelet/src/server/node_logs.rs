@@ -89,7 +89,7 @@ fn open_log_entry(root: &Path, path: &str) -> io::Result<LogEntry> {
     )?);
     let (metadata, handle_path) = (handle.metadata()?, format!("/proc/self/fd/{}", handle.as_raw_fd()));
     if metadata.is_file() {
-        // A container's log grows when it is opened, because its shim then appends the buffered lines.
+        // The shim of an earlier version appends its buffered lines when the log is opened.
         let file = File::open(handle_path)?;
         return Ok(LogEntry::File { length: file.metadata()?.len(), file });
     }

@@ -58,10 +58,6 @@ impl ShimJob {
         self.socket.with_extension("d")
     }
 
-    pub(crate) fn log_buffer_path(&self) -> PathBuf {
-        self.volatile_dir().join("log-buffer")
-    }
-
     /// Errors are ignored, because the files may not exist, and a reboot removes them anyway.
     pub(crate) fn remove_volatile_files(&self) {
         let _ = fs::remove_file(&self.socket);

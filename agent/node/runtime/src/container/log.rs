@@ -1,12 +1,9 @@
 //! Writes a container's log file in the CRI format, and limits its size.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use crate::container::log_buffer::{LogBuffer, monotonic_time};
 
 /// A larger file is renamed to `<name>.<time>`. Only one renamed file is kept, so a container's logs take at
 /// most twice this size.
@@ -107,15 +104,13 @@ fn open_log_file(path: &Path) -> io::Result<File> {
 pub(crate) struct ContainerLog {
     path: PathBuf,
     file: Option<File>,
-    buffer: LogBuffer,
-    /// Includes the buffered records.
     size: u64,
     stdout: LogRecordSplitter,
     stderr: LogRecordSplitter,
 }
 
 impl ContainerLog {
-    pub(crate) fn open(path: &Path, buffer_path: PathBuf) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)?;
         }
@@ -124,7 +119,6 @@ impl ContainerLog {
             path: path.to_owned(),
             size: file.metadata()?.len(),
             file: Some(file),
-            buffer: LogBuffer::new(buffer_path),
             stdout: LogRecordSplitter::new(LogStream::Stdout),
             stderr: LogRecordSplitter::new(LogStream::Stderr),
         })
@@ -143,35 +137,11 @@ impl ContainerLog {
         self.append_records(&records, now);
     }
 
-    /// Appends all output to the log file, including incomplete lines.
     pub(crate) fn finish(&mut self, now: &str) {
         let mut records = Vec::new();
         self.stdout.finish(now, &mut records);
         self.stderr.finish(now, &mut records);
         self.append_records(&records, now);
-        self.flush();
-    }
-
-    /// Flushes the buffer if that is due at this [`monotonic_time`]. Otherwise returns the time until then, if records are
-    /// buffered.
-    pub(crate) fn flush_if_due(&mut self, now: Duration) -> Option<Duration> {
-        let time_left = self.buffer.flush_time()?.checked_sub(now);
-        if time_left.is_none() {
-            self.flush();
-        }
-        time_left
-    }
-
-    pub(crate) fn flush_for_reader(&mut self) {
-        if let Some(file) = &self.file {
-            self.buffer.flush_for_reader(file, monotonic_time());
-        }
-    }
-
-    fn flush(&mut self) {
-        if let Some(file) = &self.file {
-            self.buffer.flush(file);
-        }
     }
 
     /// Appends records to the log file. Errors are ignored, because a full disk must not stop the container.
@@ -182,8 +152,8 @@ impl ContainerLog {
         if self.size + records.len() as u64 > MAX_LOG_FILE_BYTES && self.size > 0 {
             self.rotate(now);
         }
-        if let Some(file) = &self.file
-            && self.buffer.write(file, records, monotonic_time()).is_ok()
+        if let Some(file) = &mut self.file
+            && file.write_all(records).is_ok()
         {
             self.size += records.len() as u64;
         }
@@ -191,7 +161,6 @@ impl ContainerLog {
 
     /// Renames a full log file as upstream's kubelet does (`0.log.20260102-030405`), and deletes older ones.
     fn rotate(&mut self, now: &str) {
-        self.flush();
         let digits: String = now.chars().filter(char::is_ascii_digit).take(14).collect();
         let (date, time) = digits.split_at(digits.len().min(8));
         let mut name = self.path.clone().into_os_string();
@@ -240,29 +209,10 @@ mod tests {
     }
 
     #[test]
-    fn buffer_is_flushed_when_it_is_due_and_before_a_rotation() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("c.log");
-        let mut log = ContainerLog::open(&path, dir.path().join("buffer")).unwrap();
-        let size_of_log = || fs::metadata(&path).unwrap().len();
-        log.write(LogStream::Stdout, b"a\n", "1");
-        let flush_time = log.flush_if_due(Duration::ZERO).unwrap();
-        assert_eq!(size_of_log(), 0);
-        assert_eq!(log.flush_if_due(flush_time + Duration::from_millis(1)), None);
-        assert_ne!(size_of_log(), 0);
-        log.write(LogStream::Stdout, b"b\n", "2");
-        log.size = MAX_LOG_FILE_BYTES;
-        log.write(LogStream::Stdout, b"c\n", "3");
-        log.finish("4");
-        assert_eq!(fs::read_to_string(&rotated_logs(&path)[0]).unwrap(), "1 stdout F a\n2 stdout F b\n");
-        assert_eq!(fs::read_to_string(&path).unwrap(), "3 stdout F c\n");
-    }
-
-    #[test]
     fn log_size_is_limited() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pod/c.log");
-        let mut log = ContainerLog::open(&path, dir.path().join("buffer")).unwrap();
+        let mut log = ContainerLog::open(&path).unwrap();
         let mebibyte = [&vec![b'y'; (1 << 20) - 1][..], b"\n"].concat();
         for _ in 0..35 {
             log.write(LogStream::Stderr, &mebibyte, "2026-01-01T00:00:00.000000000Z");

@@ -4,7 +4,6 @@ pub(crate) mod attach_protocol;
 pub(crate) mod bundle;
 pub(crate) mod image_volumes;
 pub(crate) mod log;
-pub(crate) mod log_buffer;
 pub(crate) mod process_start_error;
 pub(crate) mod process_streams;
 pub(crate) mod sandbox;

@@ -22,7 +22,6 @@ use crate::api::{ContainerExit, ContainerSpec, ProcessUser, RuntimeContainer, Ru
 use crate::cgroup::{CgroupHierarchy, join_cgroup_path};
 use crate::config::RuntimeConfig;
 use crate::container::bundle::{ContainerBundle, ProcessIdentity, ShimJob, ShimState};
-use crate::container::log_buffer::recover_buffered_records;
 use crate::helper::control_socket::{self, ControlSocket, HelperReport, StartRequest};
 use crate::helper::shim::START_ERROR_EXIT_CODE;
 
@@ -432,9 +431,6 @@ fn record_exit(entry: &ContainerEntry, hierarchy: &CgroupHierarchy, state: Optio
             hierarchy.kill_all_processes(&entry.job.cgroup).and_then(|()| hierarchy.remove_cgroup(&entry.job.cgroup))
         {
             tracing::error!(container = entry.job.spec.id, error = %e, "failed to remove cgroup of lost container");
-        }
-        if let Err(e) = recover_buffered_records(&entry.job.log_buffer_path(), &entry.job.spec.log_path) {
-            tracing::warn!(container = entry.job.spec.id, error = %e, "failed to save last log lines of lost container");
         }
         let exit = ContainerExit {
             code: LOST_CONTAINER_EXIT_CODE,

@@ -124,7 +124,7 @@ impl SupervisedContainer {
             .map_err(failed_step(format!("create {}", job.volatile_dir().display())))?;
         fs::write(bundle.join("config.json"), json).map_err(failed_step("write config.json"))?;
         std::env::set_current_dir(bundle.path())?;
-        let log = ContainerLog::open(&job.spec.log_path, job.log_buffer_path())
+        let log = ContainerLog::open(&job.spec.log_path)
             .map_err(failed_step(format!("open log {}", job.spec.log_path.display())))?;
         let attach_listener = listen_for_attach(&job.socket)
             .map_err(failed_step(format!("listen at {}", job.socket.display())))?;

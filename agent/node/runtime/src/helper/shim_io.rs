@@ -10,14 +10,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{SigSet, Signal, raise};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::Winsize;
 
 use crate::container::attach_protocol::{AttachFrame, AttachFrameDecoder};
 use crate::container::log::{ContainerLog, LogStream};
-use crate::container::log_buffer::{LEASE_BREAK_SIGNAL, monotonic_time};
 use crate::helper::process_stdio::ParentStdio;
 
 /// Maximum number of clients that are attached at the same time. Further connections are closed.
@@ -32,9 +29,7 @@ const READ_BUFFER_SIZE: usize = 16 << 10;
 const CLIENT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time until exited orphans are reaped. They become children of the shim if the container has no PID
 /// namespace of its own.
-const ORPHAN_REAP_INTERVAL: Duration = Duration::from_secs(10);
-/// At the end of a shutdown, systemd sends these signals to all remaining processes.
-const TERMINATION_SIGNALS: [Signal; 2] = [Signal::SIGTERM, Signal::SIGHUP];
+const ORPHAN_REAP_INTERVAL: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 struct AttachedClient {
     socket: UnixStream,
@@ -71,7 +66,6 @@ enum PollSource {
     Terminal,
     Stdin,
     Listener,
-    Signals,
     Client(usize),
 }
 
@@ -80,25 +74,20 @@ pub(crate) struct StreamRelay {
     stdio: ParentStdio,
     log: ContainerLog,
     listener: UnixListener,
-    signals: SignalFd,
     clients: Vec<AttachedClient>,
     unread_input: VecDeque<u8>,
     is_stdin_closed: bool,
 }
 
 impl StreamRelay {
-    /// Blocks signals, so the container must have started already. Otherwise it would inherit the signal mask.
     pub(crate) fn new(stdio: ParentStdio, log: ContainerLog, listener: UnixListener) -> io::Result<Self> {
         for end in [&stdio.stdin, &stdio.stdout, &stdio.stderr, &stdio.terminal].into_iter().flatten() {
             rustix::io::ioctl_fionbio(end, true)?;
         }
-        let signals: SigSet = TERMINATION_SIGNALS.into_iter().chain([LEASE_BREAK_SIGNAL]).collect();
-        signals.thread_block()?;
         Ok(Self {
             stdio,
             log,
             listener,
-            signals: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             clients: Vec::new(),
             unread_input: VecDeque::new(),
             is_stdin_closed: false,
@@ -113,9 +102,7 @@ impl StreamRelay {
         reap_orphans_except: Option<u32>,
     ) -> io::Result<()> {
         loop {
-            let timeouts =
-                [self.log.flush_if_due(monotonic_time()), reap_orphans_except.map(|_| ORPHAN_REAP_INTERVAL)];
-            let ready_sources = self.poll_sources(main_process, timeouts.into_iter().flatten().min())?;
+            let ready_sources = self.poll_sources(main_process, reap_orphans_except.is_some())?;
             for (source, events) in &ready_sources {
                 self.handle_ready_source(*source, *events);
             }
@@ -133,7 +120,7 @@ impl StreamRelay {
     fn poll_sources(
         &self,
         main_process: &OwnedFd,
-        timeout: Option<Duration>,
+        reaps_orphans: bool,
     ) -> io::Result<Vec<(PollSource, PollFlags)>> {
         let mut sources = Vec::new();
         let mut fds = Vec::new();
@@ -143,7 +130,6 @@ impl StreamRelay {
         };
         add_source(PollSource::MainProcess, main_process.as_fd(), PollFlags::IN);
         add_source(PollSource::Listener, self.listener.as_fd(), PollFlags::IN);
-        add_source(PollSource::Signals, self.signals.as_fd(), PollFlags::IN);
         if let Some(fd) = &self.stdio.stdout {
             add_source(PollSource::Stdout, fd.as_fd(), PollFlags::IN);
         }
@@ -163,8 +149,7 @@ impl StreamRelay {
                 if client.unsent_output.is_empty() { PollFlags::empty() } else { PollFlags::OUT };
             add_source(PollSource::Client(i), client.socket.as_fd(), read_flags | write_flags);
         }
-        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        match poll(&mut fds, timeout.as_ref()) {
+        match poll(&mut fds, reaps_orphans.then_some(&ORPHAN_REAP_INTERVAL)) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             other => other?,
         };
@@ -189,20 +174,7 @@ impl StreamRelay {
             }
             PollSource::Stdin => self.write_stdin(),
             PollSource::Listener => self.accept_client(),
-            PollSource::Signals => self.handle_signal(),
             PollSource::Client(i) => self.serve_client(i, events),
-        }
-    }
-
-    fn handle_signal(&mut self) {
-        let Ok(Some(info)) = self.signals.read_signal() else { return };
-        match TERMINATION_SIGNALS.into_iter().find(|signal| *signal as u32 == info.ssi_signo) {
-            Some(signal) => {
-                self.log.finish(&sys::now_rfc3339());
-                // The signal's default action ends the shim. Both calls fail only for an invalid signal.
-                let _ = SigSet::from(signal).thread_unblock().and_then(|()| raise(signal));
-            }
-            None => self.log.flush_for_reader(),
         }
     }
 
@@ -365,7 +337,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket_path = dir.path().join("attach.sock");
         let listener = UnixListener::bind(&socket_path).unwrap();
-        let log = ContainerLog::open(&dir.path().join("0.log"), dir.path().join("buffer")).unwrap();
+        let log = ContainerLog::open(&dir.path().join("0.log")).unwrap();
         let (_container_stdin, stdin) = rustix::pipe::pipe().unwrap();
         let stdio = ParentStdio { stdin: Some(stdin), ..ParentStdio::default() };
         let mut relay = StreamRelay::new(stdio, log, listener).unwrap();
