@@ -22,6 +22,19 @@ const REQUIRED_V1_CONTROLLERS: &[&str] = &["cpu", "cpuacct", "memory", "pids", "
 const REQUIRED_V2_CONTROLLERS: &[&str] = &["cpu", "memory", "pids"];
 /// The controllers whose limits also apply to cgroups above those of containers.
 const LIMITING_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+/// Only privileged containers see these hierarchies. Docker needs a mount for each line of `/proc/self/cgroup`.
+const PRIVILEGED_V1_CONTROLLERS: [&str; 10] = [
+    "blkio",
+    "devices",
+    "freezer",
+    "hugetlb",
+    "misc",
+    "name=systemd",
+    "net_cls",
+    "net_prio",
+    "perf_event",
+    "rdma",
+];
 /// The period of CPU quotas in microseconds. This is the kernel's default.
 pub(crate) const CPU_PERIOD_MICROSECONDS: i64 = 100_000;
 /// Written together with the memory limit of a container or pod: disables swap.
@@ -86,12 +99,17 @@ impl CgroupHierarchy {
         }
     }
 
-    /// Returns the directories of a cgroup of version 1 in which programs look for their limits, by controller. The Java
-    /// virtual machine ignores all limits unless it finds the first four.
-    pub(crate) fn readable_v1_cgroups(&self, path: &str) -> Vec<(&'static str, PathBuf)> {
-        let controllers =
-            ["cpu", "cpuacct", "cpuset", "memory", "pids"].into_iter().filter(|_| !self.is_v2());
-        controllers.filter_map(|name| Some((name, self.controller_dir(name, path)?))).collect()
+    /// Returns the directories of a cgroup of version 1 that its container sees, by controller. The Java virtual machine
+    /// ignores all limits unless it finds the first four.
+    pub(crate) fn visible_v1_cgroups(&self, path: &str, is_privileged: bool) -> Vec<(&'static str, PathBuf)> {
+        let privileged_controllers = PRIVILEGED_V1_CONTROLLERS.into_iter().filter(|_| is_privileged);
+        let controllers = ["cpu", "cpuacct", "cpuset", "memory", "pids"]
+            .into_iter()
+            .chain(privileged_controllers)
+            .filter(|_| !self.is_v2());
+        controllers
+            .filter_map(|name| Some((name.trim_start_matches("name="), self.controller_dir(name, path)?)))
+            .collect()
     }
 
     /// Returns the directory of a cgroup in the v2 hierarchy, which can also exist beside those of version 1.

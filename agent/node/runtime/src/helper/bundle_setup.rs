@@ -164,9 +164,14 @@ pub(crate) fn create_oci_config(
         Some(namespace) => id_mapped_mounts::expose_mounts(spec, &rootfs, &image_sources, namespace)?,
         None => "rootfs".into(),
     };
+    let visible_v1_cgroups = hierarchy.visible_v1_cgroups(&job.cgroup, spec.privileged);
+    // libcontainer creates the cgroup only in the hierarchies whose controllers it knows.
+    for (_, directory) in visible_v1_cgroups.iter().filter(|_| spec.privileged) {
+        fs::create_dir_all(directory).map_err(failed_step(format!("create {}", directory.display())))?;
+    }
     let context = SpecContext {
         cgroup_v2: hierarchy.is_v2(),
-        readable_v1_cgroups: hierarchy.readable_v1_cgroups(&job.cgroup),
+        visible_v1_cgroups,
         huge_page_sizes: if hierarchy.has_hugetlb_controller() { huge_page_sizes() } else { Vec::new() },
         allow_mknod,
         allowed_devices: allowed_devices(&job.spec.mounts, assigned_devices),

@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::common::{TarBuilder, TestImage, TestNode, busybox_layer, wait_until};
+use crate::common::{TarBuilder, TestImage, TestNode, busybox_layer, is_cgroup_v2, wait_until};
 use runtime::{ContainerRuntime, ExecSpec, Mount, MountPropagation, MountRestriction, PodSandboxSpec};
 use sys::unmount_below;
 
@@ -283,5 +283,24 @@ async fn every_user_can_use_low_ports_and_ping_in_a_pod() {
     let host_port_start_after =
         std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").unwrap();
     assert_eq!(host_port_start_after, host_port_start, "the host's sysctl is unchanged");
+    node.clean_up().await;
+}
+
+#[tokio::test]
+async fn privileged_container_has_what_docker_needs() {
+    let node = TestNode::new().await;
+    let cgroups = match is_cgroup_v2() {
+        true => ".$(sed -n 's/^0:://p' /proc/self/cgroup)",
+        false => "cpu cpuacct memory pids devices freezer",
+    };
+    // The child cgroups stay, as they do when Docker is killed.
+    let script = format!(
+        "set -e; cd /sys/fs/cgroup; for cgroup in {cgroups}; do grep -qx 1 $cgroup/cgroup.procs; \
+         mkdir $cgroup/docker; echo 1 >$cgroup/docker/cgroup.procs; done; \
+         unshare -mnpf sh -ec 'mount -t proc proc /proc; echo 1 >/proc/sys/net/ipv4/ip_forward'; echo ready"
+    );
+    let mut spec = node.container_spec("docker", &script);
+    spec.privileged = true;
+    assert_eq!(node.run_container(spec).await.1, "ready\n");
     node.clean_up().await;
 }

@@ -111,8 +111,8 @@ pub(crate) const DEFAULT_ALLOWED_DEVICES: &[AllowedDevice] = &[
 #[derive(Clone, Debug)]
 pub(crate) struct SpecContext {
     pub(crate) cgroup_v2: bool,
-    /// On cgroup v1, the controllers that the container may read, with the directory of its cgroup in each.
-    pub(crate) readable_v1_cgroups: Vec<(&'static str, PathBuf)>,
+    /// On cgroup v1, the controllers that the container sees, with the directory of its cgroup in each.
+    pub(crate) visible_v1_cgroups: Vec<(&'static str, PathBuf)>,
     /// The sizes of huge pages in bytes whose use the kernel can limit.
     pub(crate) huge_page_sizes: Vec<u64>,
     /// Whether the container may create device nodes. It may if cgroup rules limit which devices it can open.
@@ -171,7 +171,7 @@ pub(crate) fn generate_oci_spec(spec: &ContainerSpec, context: &SpecContext) -> 
         linux["maskedPaths"] = json!(MASKED_PATHS);
         readonly_paths.extend_from_slice(READONLY_PATHS);
     }
-    if has_v1_cgroup_mounts(spec, context) {
+    if has_v1_cgroup_mounts(spec, context) && !spec.privileged {
         readonly_paths.push(CGROUP_MOUNT_POINT);
     }
     linux["readonlyPaths"] = json!(readonly_paths);
@@ -303,11 +303,11 @@ fn oci_namespaces(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
     list
 }
 
-/// Privileged containers mount the hierarchies of cgroup v1 themselves, and a volume can replace them.
+/// A volume can replace the hierarchies of cgroup v1.
 fn has_v1_cgroup_mounts(spec: &ContainerSpec, context: &SpecContext) -> bool {
     let is_covered =
         spec.mounts.iter().any(|mount| Path::new(CGROUP_MOUNT_POINT).starts_with(&mount.container_path));
-    !context.cgroup_v2 && !spec.privileged && !is_covered
+    !context.cgroup_v2 && !is_covered
 }
 
 fn oci_mounts(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
@@ -349,20 +349,21 @@ fn oci_mounts(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
             &["rbind", "nosuid", "noexec", "nodev"],
         )),
     }
+    let cgroup_access = if spec.privileged { "rw" } else { "ro" };
     if context.cgroup_v2 {
-        let options: &[&str] = if spec.privileged {
-            &["nosuid", "noexec", "nodev"]
-        } else {
-            &["nosuid", "noexec", "nodev", "ro"]
-        };
-        list.push(mount_entry(CGROUP_MOUNT_POINT, "cgroup", "cgroup", options));
+        list.push(mount_entry(
+            CGROUP_MOUNT_POINT,
+            "cgroup",
+            "cgroup",
+            &["nosuid", "noexec", "nodev", cgroup_access],
+        ));
     } else if has_v1_cgroup_mounts(spec, context) {
         // For a mount of the type `cgroup`, libcontainer would ignore `ro`, and the container could raise its limits.
         let options = ["nosuid", "noexec", "nodev", "mode=755"];
         list.push(mount_entry(CGROUP_MOUNT_POINT, "tmpfs", "tmpfs", &options));
-        list.extend(context.readable_v1_cgroups.iter().map(|(controller, directory)| {
+        list.extend(context.visible_v1_cgroups.iter().map(|(controller, directory)| {
             let target = Path::new(CGROUP_MOUNT_POINT).join(controller);
-            bind_mount(directory, &target, &["bind", "nosuid", "noexec", "nodev", "ro"])
+            bind_mount(directory, &target, &["bind", "nosuid", "noexec", "nodev", cgroup_access])
         }));
     }
     // No option sets the mount propagation, because libcontainer ignores it. A mount has the propagation of

@@ -25,7 +25,7 @@ fn container_spec() -> ContainerSpec {
 fn spec_context(cgroup_v2: bool) -> SpecContext {
     SpecContext {
         cgroup_v2,
-        readable_v1_cgroups: vec![("memory", "/sys/fs/cgroup/memory/bramble/p/c".into())],
+        visible_v1_cgroups: vec![("memory", "/sys/fs/cgroup/memory/bramble/p/c".into())],
         huge_page_sizes: vec![],
         allow_mknod: true,
         allowed_devices: vec![],
