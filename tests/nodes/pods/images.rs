@@ -1,7 +1,10 @@
-//! Images without a registry: loaded archives and `kube-config image`.
+//! Images without a registry: earlier pulls, loaded archives and `kube-config image`.
 
 use agent_socket::{ImageQuery, NodeImage};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
 use tests::TestCluster;
+use tests::pods::{apply_manifest, first_container_status};
 
 const IMAGE: &str = "hypriot/rpi-nano-httpd";
 
@@ -87,4 +90,47 @@ fn check_image_commands(cluster: &TestCluster) {
     assert!(output.contains("Removed image"), "{output}");
     let table = cluster.run(1, "kube-config image ls");
     assert!(!table.contains(IMAGE), "{table}");
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn pods_continue_with_their_images_after_a_power_cut_without_a_registry() {
+    let cluster = &TestCluster::start("offline", "--nodes 1");
+    let create_pod = |name: &str, secrets: Value| {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
+            "imagePullSecrets": secrets, "terminationGracePeriodSeconds": 0,
+            "initContainers": [{"name": "init", "image": "busybox", "command": ["true"]}],
+            "containers": [{"name": "main", "image": "busybox", "command": ["sleep", "9999"]}]}});
+        apply_manifest(cluster, &pod.to_string());
+    };
+    let login = "docker-registry login --docker-username=me --docker-password=secret";
+    cluster.run(1, &format!("kubectl create namespace other && kubectl create secret {login} && kubectl -n other create secret {login}"));
+    let secrets = json!([{"name": "login"}]);
+    create_pod("first", secrets.clone());
+    cluster.wait_for_ready_pod("first");
+    cluster.run_node_actions(1, "--kill");
+    // The kernel still accepts connections for a stopped server.
+    let output = cluster
+        .run_on_host(&format!("kill -STOP $(cat {}/registry.pid)", cluster.host_directory().display()));
+    assert_eq!(output.code, 0, "{output:?}");
+    cluster.run_node_actions(1, "--start");
+    cluster.wait_for_container("first", "runs again", |status| status.ready && status.restart_count > 0);
+    cluster.wait_for_event("first", "RegistryUnreachable");
+
+    cluster.run_on_host(&format!("kill -KILL $(cat {}/registry.pid)", cluster.host_directory().display()));
+    cluster.run(1, "kubectl delete pod first");
+    create_pod("replacement", secrets.clone());
+    cluster.wait_for_ready_pod("replacement");
+
+    let overrides = json!({"spec": {"imagePullSecrets": secrets}});
+    cluster.run(1, &format!("kubectl -n other run stranger --image=busybox --overrides='{overrides}'"));
+    cluster
+        .run(1, "kubectl run anonymous --image=busybox && kubectl set image pod/replacement main=busybox:2");
+    for pod in ["anonymous", "replacement"] {
+        cluster.wait_for_waiting_reason(pod, "ImagePullBackOff");
+    }
+    cluster.api::<Pod>().in_namespace("other").wait_for("stranger", "gets no image", |pod| {
+        let reason = first_container_status(pod).and_then(|status| status.state.clone()?.waiting?.reason);
+        reason.as_deref() == Some("ImagePullBackOff")
+    });
 }

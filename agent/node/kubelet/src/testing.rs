@@ -139,7 +139,7 @@ impl ContainerRuntime for FakeRuntime {
         &self,
         reference: &str,
         auth: Option<RegistryAuth>,
-        _: Option<mpsc::Sender<PullProgress>>,
+        _progress: Option<mpsc::Sender<PullProgress>>,
     ) -> Result<Image, RuntimeError> {
         let user = auth.map(|auth| auth.username).unwrap_or_default();
         let is_allowed =

@@ -382,7 +382,11 @@ pub enum RuntimeError {
         /// Platforms that the image is available for.
         offered: String,
     },
-    /// The registry cannot be reached, refused the request, or sent invalid content.
+    /// The registry has neither provided nor refused the image: the connection failed, the registry is busy or broken, or
+    /// another server answered in its place.
+    #[error("{reference}: {why}")]
+    RegistryUnreachable { reference: String, why: String },
+    /// The registry refused the request or sent invalid content, or the image cannot be stored.
     #[error("{reference}: {why}")]
     PullFailed { reference: String, why: String },
     /// No container, image or sandbox of this name exists on the node.
@@ -410,6 +414,7 @@ impl RuntimeError {
 pub trait ContainerRuntime: Send + Sync + 'static {
     /// Downloads, verifies and unpacks an image. Concurrent pulls of the same reference share one download.
     /// If the image is already stored, only the current digest is requested from the registry.
+    /// `progress` gets its first message when the registry has sent the manifest, or when the pull ends.
     async fn pull_image(
         &self,
         reference: &str,

@@ -4,6 +4,7 @@ pub(crate) mod env;
 pub(crate) mod env_file;
 pub(crate) mod image_pull;
 pub(crate) mod probes_and_hooks;
+pub mod pull_records;
 pub(crate) mod pull_secrets;
 pub(crate) mod resource_limits;
 pub(crate) mod resources;

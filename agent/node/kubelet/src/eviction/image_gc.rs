@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::pod::is_pod_finished;
 use disk_space::{IMAGE_GC_HIGH_PERCENT, IMAGE_GC_LOW_PERCENT};
 use runtime::Image;
 use sys::format_size;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::eviction::FileSystemStats;
-use crate::eviction::image_usage::find_pods_by_image;
+use crate::eviction::image_usage::{find_pods_by_image, image_references};
 use crate::node::local_node::LocalNode;
 
 const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(300);
@@ -77,6 +78,22 @@ pub(crate) async fn remove_unused_images(node: &LocalNode, is_space_needed: impl
 async fn is_image_needed(node: &LocalNode, id: &str) -> bool {
     find_pods_by_image(&*node.runtime, &node.pods()).await.contains_key(id)
         || node.runtime.list_images().await.iter().any(|image| image.id == id && image.pinned)
+        || is_fallback_image(node, id).await
+}
+
+/// Whether a pod needs the image while its registry is unreachable. A pull for another namespace can have moved the tag.
+async fn is_fallback_image(node: &LocalNode, id: &str) -> bool {
+    for pod in node.pods() {
+        let spec = pod.spec.as_ref().filter(|_| !is_pod_finished(&pod));
+        for reference in spec.map(image_references).unwrap_or_default() {
+            // Older records can have replaced passwords, and would keep their images forever.
+            let records = node.pull_records.list(&pod, &reference).await;
+            if records.iter().rfind(|record| !record.is_refused).is_some_and(|record| record.image_id == id) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Returns the images that can be removed if nothing uses them, least recently used first.

@@ -39,7 +39,7 @@ fn pod_name_of(container: &RuntimeContainer) -> String {
     format!("{}/{}", label(POD_NAMESPACE_LABEL), label(POD_NAME_LABEL))
 }
 
-fn image_references(spec: &PodSpec) -> Vec<String> {
+pub(crate) fn image_references(spec: &PodSpec) -> Vec<String> {
     let container_images = all_containers(spec).into_iter().filter_map(|(_, container)| container.image);
     let volume_images =
         spec.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref()?.reference.clone());

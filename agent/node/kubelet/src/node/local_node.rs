@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::container::env::NodeCapacity;
+use crate::container::pull_records::PullRecords;
 use crate::metrics::counters::{KubeletCounters, ProbeCounters};
 use crate::metrics::instrumented_runtime::InstrumentedRuntime;
 use crate::node::machine_info::MachineInfo;
@@ -58,6 +59,9 @@ pub struct LocalNode {
     pub(crate) pressure: watch::Sender<NodePressure>,
     /// When each image was last seen in use, by image ID. Locked while images are removed.
     pub(crate) image_use_times: tokio::sync::Mutex<HashMap<String, Instant>>,
+    pub(crate) pull_records: PullRecords,
+    /// When a container has last started without its registry, by the registry's host.
+    pub(crate) registry_outages: Mutex<HashMap<String, Instant>>,
     /// The CPU shares that all Burstable pods have together, once they are set. Locked while they change.
     pub(crate) burstable_cpu_shares: tokio::sync::Mutex<Option<u64>>,
     event_writer_task: Mutex<Option<EventWriterTask>>,
@@ -116,6 +120,8 @@ impl LocalNode {
             )),
             devices: DeviceManager::new(&config.state_dir, config.devices.clone()),
             local_volumes: LocalVolumes::with_identity(&config.state_dir, config.volume_identity.clone()),
+            pull_records: PullRecords::new(&config.state_dir),
+            registry_outages: Mutex::default(),
             config: Arc::new(config),
             sources,
             client,

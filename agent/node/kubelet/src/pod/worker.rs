@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::container::image_pull::record_earlier_pulls;
 use crate::container::resource_limits;
 use crate::container::resources::ContainerResources;
 use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedContainer};
@@ -140,6 +141,10 @@ impl PodWorker {
             tracing::warn!(pod = namespaced_name(&pod), %error, "failed to publish container logs");
         }
         let mut recovered_pod = recovery::recover_pod_state(&node, &pod, &dir).await;
+        if !recovered_pod.containers.is_empty() {
+            // Reading the pull secrets must not delay the pod.
+            tokio::spawn(record_earlier_pulls(node.clone(), pod.clone()));
+        }
         let container_users = recovery::recover_container_users(&node, &pod).await;
         // Pods with running containers were admitted before the agent restarted.
         let was_admitted = recovered_pod.has_sandbox

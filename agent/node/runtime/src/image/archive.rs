@@ -438,6 +438,7 @@ async fn add_archived_image(
         blobs.push((digest, bytes));
     }
     let record = ImageRecord {
+        mirror: None,
         image,
         layers: layer_names,
         blobs: blobs.iter().map(|(d, _)| d.clone()).collect::<BTreeSet<_>>(),

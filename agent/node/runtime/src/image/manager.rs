@@ -235,7 +235,7 @@ mod tests {
                 format!(r#"{{"architecture":"{architecture}","os":"linux","rootfs":{{"diff_ids":[]}}}}"#);
             let id = manifest::sha256_digest(config.as_bytes());
             let image = ImageConfig::parse(config.as_bytes()).unwrap().to_image(id);
-            ImageRecord { image, layers: Vec::new(), blobs: BTreeSet::new() }
+            ImageRecord { image, layers: Vec::new(), blobs: BTreeSet::new(), mirror: None }
         };
         let saved_image = images.add_image(new_record("arm64"), &[]).unwrap();
         // Opening a pipe blocks until it has a reader, as a slow SD card would.

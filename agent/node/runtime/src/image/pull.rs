@@ -74,22 +74,34 @@ pub(crate) async fn pull_image(
         Some(endpoint) => vec![endpoint],
         None => reference::registry_endpoints(&reference, &images.registries.lock(), auth),
     };
+    let previous_mirror = images.store.find_by_name(image_name).and_then(|record| record.mirror);
+    let mut is_refused = false;
     for endpoint in endpoints {
         let host = endpoint.host.clone();
-        match pull_from_endpoint(images, &reference, image_name, endpoint, &progress).await {
+        // A mirror need not have every image, so only the mirror that has provided this image can refuse it.
+        let can_refuse = endpoint.mirror_of.is_none() || previous_mirror.as_ref() == Some(&host);
+        let error = match pull_from_endpoint(images, &reference, image_name, endpoint, &progress).await {
             Ok(image) => return Ok(image),
-            Err(RuntimeError::ImageNotFound { .. }) => failures.push(format!("{host}: not found")),
-            Err(RuntimeError::PullFailed { why, .. }) => {
+            Err(error) => error,
+        };
+        is_refused |= can_refuse && !matches!(error, RuntimeError::RegistryUnreachable { .. });
+        match error {
+            RuntimeError::ImageNotFound { .. } => failures.push(format!("{host}: not found")),
+            RuntimeError::PullFailed { why, .. } | RuntimeError::RegistryUnreachable { why, .. } => {
                 all_not_found = false;
                 failures.push(if why.starts_with(&host) { why } else { format!("{host}: {why}") });
             }
-            Err(other) => return Err(other),
+            other => return Err(other),
         }
     }
-    if all_not_found {
-        return Err(RuntimeError::ImageNotFound { reference: image_name.to_owned() });
-    }
-    Err(RuntimeError::PullFailed { reference: image_name.to_owned(), why: failures.join("; ") })
+    let (reference, why) = (image_name.to_owned(), failures.join("; "));
+    Err(if all_not_found {
+        RuntimeError::ImageNotFound { reference }
+    } else if is_refused {
+        RuntimeError::PullFailed { reference, why }
+    } else {
+        RuntimeError::RegistryUnreachable { reference, why }
+    })
 }
 
 async fn pull_from_endpoint(
@@ -100,6 +112,7 @@ async fn pull_from_endpoint(
     progress: &watch::Sender<PullProgress>,
 ) -> Result<Image, RuntimeError> {
     let pull_error = |e: RegistryError| RuntimeError::pull_failed(image_name, e);
+    let mirror = endpoint.mirror_of.is_some().then(|| endpoint.host.clone());
     let client = RegistryClient::new(endpoint, images.rate_limits.clone()).map_err(pull_error)?;
     let session = PullSession { client: Arc::new(client), image_name };
     let record_error = |e| RuntimeError::NodeFailure(format!("record image {image_name}: {e}"));
@@ -115,6 +128,8 @@ async fn pull_from_endpoint(
         return Ok(image);
     }
     let (target_digest, image) = session.resolve_for_node(tag_or_digest).await?;
+    // Tells the caller that the registry answers. Making room for the layers can take long.
+    progress.send_modify(|_| {});
     let ResolvedImage {
         manifest_digest: digest, manifest_bytes: bytes, manifest, config, config_bytes, ..
     } = image;
@@ -136,8 +151,12 @@ async fn pull_from_endpoint(
     if digest != target_digest {
         image.digests.push(reference::repo_digest(reference, &digest));
     }
-    let record =
-        ImageRecord { image, layers: layer_names, blobs: BTreeSet::from([digest.clone(), id.clone()]) };
+    let record = ImageRecord {
+        image,
+        layers: layer_names,
+        blobs: BTreeSet::from([digest.clone(), id.clone()]),
+        mirror,
+    };
     images.add_image(record, &[(&digest, &bytes), (&id, &config_bytes)]).map_err(record_error)
 }
 
@@ -163,7 +182,7 @@ impl ImageContentProvider for PullSession<'_> {
             )));
         }
         let config = self.client.fetch_small_blob(&descriptor.digest, manifest::MAX_IMAGE_CONFIG_BYTES).await;
-        config.map(Some).map_err(|e| self.invalid_content_error(ConfigDownloadError(e)))
+        config.map(Some).map_err(|e| self.download_error(e.is_outage(), ConfigDownloadError(e)))
     }
 
     fn name(&self) -> &str {
@@ -175,7 +194,16 @@ impl PullSession<'_> {
     fn to_runtime_error(&self, error: RegistryError) -> RuntimeError {
         match error {
             RegistryError::NotFound => RuntimeError::ImageNotFound { reference: self.image_name.to_owned() },
-            other => self.invalid_content_error(other),
+            other => self.download_error(other.is_outage(), other),
+        }
+    }
+
+    fn download_error(&self, is_outage: bool, error: impl std::error::Error + 'static) -> RuntimeError {
+        match self.invalid_content_error(error) {
+            RuntimeError::PullFailed { reference, why } if is_outage => {
+                RuntimeError::RegistryUnreachable { reference, why }
+            }
+            other => other,
         }
     }
 
@@ -279,7 +307,7 @@ impl PullSession<'_> {
         // If the download fails, so does the unpacking, but the error of the download says why.
         let downloaded_layer = download_result
             .map_err(|e| self.invalid_content_error(e))?
-            .map_err(|e| self.invalid_content_error(e))?;
+            .map_err(|e| self.download_error(e.is_outage(), e))?;
         let (Some(LockedLayer { file, _lock }), Some(unpack_result)) = (downloaded_layer, unpack_result)
         else {
             return Ok(());

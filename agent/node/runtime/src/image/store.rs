@@ -28,6 +28,9 @@ pub(crate) struct ImageRecord {
     pub(crate) layers: Vec<String>,
     /// Digests of the image's manifest and config.
     pub(crate) blobs: BTreeSet<String>,
+    /// The host of the mirror from which the image was downloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mirror: Option<String>,
 }
 
 /// Methods that write files must not run at the same time.
@@ -232,6 +235,7 @@ fn insert_record(records: &mut Vec<ImageRecord>, mut new_record: ImageRecord) ->
     append_missing(&mut existing_record.image.digests, older_digests);
     existing_record.image.loaded |= new_record.image.loaded;
     existing_record.image.pinned |= new_record.image.pinned;
+    existing_record.mirror = new_record.mirror;
     existing_record.layers = new_record.layers;
     existing_record.blobs.extend(new_record.blobs);
     existing_record.image.clone()
@@ -257,7 +261,7 @@ mod tests {
         let id = manifest::sha256_digest(config.as_bytes());
         let mut image = manifest::ImageConfig::parse(config.as_bytes()).unwrap().to_image(id.clone());
         image.tags = vec![tag.into()];
-        ImageRecord { image, layers: vec![content.into()], blobs: BTreeSet::from([id]) }
+        ImageRecord { image, layers: vec![content.into()], blobs: BTreeSet::from([id]), mirror: None }
     }
 
     #[test]

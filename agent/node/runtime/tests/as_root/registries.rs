@@ -1,7 +1,7 @@
 //! Tests image pulls, from a real registry and from mock servers with unusual behavior.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::registry::{ImageFiles, MockServer, RealRegistry, http_response, reserve_port};
@@ -265,7 +265,7 @@ async fn connection_error_of_a_registry_is_reported() {
     let node = TestNode::without_image(registries).await;
     let error = node.runtime.pull_image(&format!("{unused_address}/x:1"), None, None).await.unwrap_err();
     let text = error.to_string();
-    assert!(matches!(error, RuntimeError::PullFailed { .. }) && text.contains("refused"), "{text}");
+    assert!(matches!(error, RuntimeError::RegistryUnreachable { .. }) && text.contains("refused"), "{text}");
     node.clean_up().await;
 }
 
@@ -448,6 +448,65 @@ async fn passwords_and_identity_tokens_are_exchanged_for_access_tokens() {
         node.runtime.pull_image(&name, auth, None).await.unwrap();
         let id = node.runtime.get_image(&name).await.unwrap().id;
         node.runtime.remove_image(&id).await.unwrap();
+    }
+    node.clean_up().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn brief_rate_limits_and_interrupted_layers_do_not_fail_a_pull() {
+    let files = ImageFiles::new("a", "1", &image_with_file(&[1; 9000]));
+    let requests = AtomicI32::new(0);
+    let server = MockServer::start(move |_, request| {
+        if requests.fetch_add(1, Ordering::Relaxed) % 4 == 0 {
+            return http_response(429, &[], b"");
+        }
+        let range = request.headers.get("range").map_or("0", |range| range.to_str().unwrap());
+        let offset: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
+        let part: Vec<u8> = files.respond(request).into_body().into_iter().skip(offset).take(1000).collect();
+        http_response(206, &[], &part)
+    })
+    .await;
+    let node = TestNode::without_image(RegistryConfigs::default()).await;
+    node.runtime.pull_image(&format!("{}/a:1", server.host), None, None).await.unwrap();
+    node.clean_up().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_of_a_registry_differs_from_a_refusal() {
+    let node = TestNode::without_image(RegistryConfigs::default()).await;
+    let check = async |(status, is_outage, requests): (u16, bool, usize)| {
+        let server =
+            MockServer::start(move |_, _| http_response(status, &[("location", "/")], b"<html>")).await;
+        let error = node.runtime.pull_image(&format!("{}/a:1", server.host), None, None).await.unwrap_err();
+        assert_eq!(matches!(error, RuntimeError::RegistryUnreachable { .. }), is_outage, "{error}");
+        assert_eq!(server.take_requests().len(), requests, "{error}");
+    };
+    let outages = [(200, true, 1), (302, true, 11), (429, true, 5), (503, true, 5), (511, true, 1)];
+    let refusals = [401, 403, 404].map(|status| (status, false, 1));
+    futures::future::join_all(outages.into_iter().chain(refusals).map(&check)).await;
+    node.clean_up().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_mirror_that_has_provided_an_image_can_refuse_it() {
+    let (files, status) = (ImageFiles::new("a", "1", &image_with_file(b"x")), Arc::new(AtomicU16::new(200)));
+    let mirror_status = status.clone();
+    let mirror = MockServer::start(move |_, request| match mirror_status.load(Ordering::Relaxed) {
+        200 => files.respond(request),
+        status => http_response(status, &[], b""),
+    })
+    .await;
+    let empty_mirror = MockServer::start(|_, _| http_response(404, &[], b"")).await;
+    let reserved_port = reserve_port();
+    let host = reserved_port.local_addr().unwrap().to_string();
+    let mirrors = Some([&empty_mirror, &mirror].map(|server| format!("http://{}", server.host)).into());
+    let hosts = [(host.clone(), RegistryConfig { mirrors, ..Default::default() })].into();
+    let (node, name) = (TestNode::without_image(RegistryConfigs { hosts }).await, format!("{host}/a:1"));
+    node.runtime.pull_image(&name, None, None).await.unwrap();
+    for (code, is_outage) in [(503, true), (404, false)] {
+        status.store(code, Ordering::Relaxed);
+        let error = node.runtime.pull_image(&name, None, None).await.unwrap_err();
+        assert_eq!(matches!(error, RuntimeError::RegistryUnreachable { .. }), is_outage, "{error}");
     }
     node.clean_up().await;
 }

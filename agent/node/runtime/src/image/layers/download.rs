@@ -26,7 +26,10 @@ use crate::image::registry::response::RegistryError;
 
 /// Maximum size of a compressed layer in bytes. Larger layers are refused.
 const MAX_LAYER_BLOB_BYTES: u64 = 8 << 30;
-const MAX_DOWNLOAD_ATTEMPTS: u32 = 4;
+/// As in containerd, only consecutive attempts count.
+const MAX_RETRIES_WITHOUT_PROGRESS: u32 = 3;
+/// Ends a download that gets only a few bytes for each request. The next pull continues it.
+const MAX_DOWNLOAD_ATTEMPTS: u32 = 200;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// Number of received parts that wait to be written. Each can have 400 KiB.
@@ -69,6 +72,16 @@ pub(crate) enum LayerDownloadError {
     Attempt { digest: String, source: DownloadAttemptError },
     #[error("{operation} {}", path.display())]
     File { operation: &'static str, path: PathBuf, source: io::Error },
+}
+
+impl LayerDownloadError {
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Attempt { source: DownloadAttemptError::Request(error), .. } => error.is_outage(),
+            Self::Attempt { source, .. } => source.is_transient(),
+            _ => false,
+        }
+    }
 }
 
 /// Why one attempt to download a layer failed.
@@ -199,8 +212,9 @@ impl LayerDownload {
 
     /// Downloads what is missing in the file. Repeats this after interruptions.
     async fn download_rest(&self, mut file: PartialFile) -> Result<PartialFile, LayerDownloadError> {
-        let mut attempt = 1;
-        let mut backoff = sys::Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let (mut attempt, mut retries_without_progress) = (1, 0);
+        // A registry that ignores the offset sends the same bytes again, which is no progress.
+        let mut max_written_bytes = file.written_bytes;
         while self.declared_size() != Some(file.written_bytes) {
             let result;
             match self.request_from_registry(file.written_bytes).await {
@@ -209,12 +223,24 @@ impl LayerDownload {
             }
             let Err(error) = result else { break };
             let digest = &self.descriptor.digest;
-            if !error.is_transient() || attempt == MAX_DOWNLOAD_ATTEMPTS {
+            let has_progress = file.written_bytes > max_written_bytes;
+            let is_stalled = !has_progress && retries_without_progress == MAX_RETRIES_WITHOUT_PROGRESS;
+            if !error.is_transient() || is_stalled || attempt == MAX_DOWNLOAD_ATTEMPTS {
                 return Err(LayerDownloadError::Attempt { digest: digest.clone(), source: error });
             }
             let error = sys::format_error_chain(&error);
             tracing::debug!(digest, error, "retrying interrupted layer download");
-            backoff.wait().await;
+            if has_progress {
+                (max_written_bytes, retries_without_progress) = (file.written_bytes, 0);
+            } else {
+                tokio::time::sleep(sys::doubled_delay(
+                    MIN_RETRY_DELAY,
+                    retries_without_progress,
+                    MAX_RETRY_DELAY,
+                ))
+                .await;
+                retries_without_progress += 1;
+            }
             attempt += 1;
         }
         Ok(file)

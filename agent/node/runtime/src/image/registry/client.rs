@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER};
+use reqwest::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER,
+};
 use reqwest::{Method, Response, StatusCode, Url};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -26,9 +28,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time without new data while a response is read.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_REDIRECTS: usize = 10;
-/// Maximum number of retries of a request if the registry is busy or fails.
-const MAX_RETRIES: u32 = 3;
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of retries of a request if the registry is busy or fails. containerd also makes five attempts.
+const MAX_RETRIES: u32 = 4;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum delay before a retry. If the registry asks for a longer one, the pull fails, and all further pulls
 /// fail immediately until the registry accepts requests again.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -78,7 +80,7 @@ pub(crate) struct RegistryClient {
     /// `Authorization` headers by host and port.
     authorization_headers: Mutex<HashMap<String, HeaderValue>>,
     limits: Arc<RateLimits>,
-    /// If a mirror is busy, there is no retry, because another endpoint can be tried at once.
+    /// If a mirror fails or asks for a delay, there is no retry, because another endpoint can be tried at once.
     is_mirror: bool,
 }
 
@@ -119,6 +121,7 @@ impl RegistryClient {
             .send_with_retries(Method::HEAD, &path, HeaderMap::from_iter([(ACCEPT, ACCEPTED_MANIFEST_TYPES)]))
             .await
         {
+            Ok(response) if is_web_page(&response) => Ok(None),
             Ok(response) if reference.contains(':') => {
                 drop(response);
                 Ok(Some(reference.to_owned()))
@@ -141,6 +144,9 @@ impl RegistryClient {
             .send_with_retries(Method::GET, &path, HeaderMap::from_iter([(ACCEPT, ACCEPTED_MANIFEST_TYPES)]))
             .await?;
         let bytes = read_body(response, manifest::MAX_MANIFEST_BYTES).await?;
+        if !bytes.trim_ascii_start().starts_with(b"{") {
+            return Err(RegistryError::NotRegistry);
+        }
         let digest = manifest::sha256_digest(&bytes);
         if reference.contains(':') && reference != digest {
             return Err(RegistryError::Invalid(format!(
@@ -187,7 +193,21 @@ impl RegistryClient {
         let mut retries = 0;
         loop {
             self.limits.ensure_not_rate_limited(&host_and_port(&url), user)?;
-            let response = self.send_following_redirects(&method, url.clone(), &headers).await?;
+            let backoff = sys::doubled_delay(MIN_RETRY_DELAY, retries, MAX_RETRY_DELAY);
+            let response = match self.send_following_redirects(&method, url.clone(), &headers).await {
+                // The server has closed the connection without a response.
+                Err(RegistryError::Connection(error))
+                    if !error.is_connect()
+                        && !error.is_timeout()
+                        && !self.is_mirror
+                        && retries < MAX_RETRIES =>
+                {
+                    retries += 1;
+                    tokio::time::sleep(backoff).await;
+                    continue;
+                }
+                result => result?,
+            };
             let (status, host) = (response.status(), host_and_port(response.url()));
             if status.is_success() {
                 return Ok(response);
@@ -201,13 +221,10 @@ impl RegistryClient {
             }
             let is_busy = matches!(status.as_u16(), 408 | 429 | 500 | 502 | 503 | 504);
             let requested_delay = parse_retry_after(response.headers());
-            let delay =
-                requested_delay.unwrap_or(sys::doubled_delay(MIN_RETRY_DELAY, retries, MAX_RETRY_DELAY));
-            // A rate-limited registry that names no delay is not retried here, but by the kubelet after its
-            // image pull back-off.
-            let should_retry = is_busy
-                && !self.is_mirror
-                && (requested_delay.is_some() || status != StatusCode::TOO_MANY_REQUESTS);
+            let delay = requested_delay.unwrap_or(backoff);
+            // GitHub's registry limits bursts with a 429 that ends within milliseconds.
+            let is_brief_limit = matches!(status.as_u16(), 408 | 429) && requested_delay.is_none();
+            let should_retry = is_brief_limit || is_busy && !self.is_mirror;
             if should_retry && delay <= MAX_RETRY_DELAY && retries < MAX_RETRIES {
                 tracing::debug!(host, %status, ?delay, "retrying request to busy registry");
                 retries += 1;
@@ -251,7 +268,7 @@ impl RegistryClient {
             url =
                 next_url.ok_or_else(|| RegistryError::Invalid(format!("{url} redirects to {location:?}")))?;
         }
-        Err(RegistryError::Invalid(format!("more than {MAX_REDIRECTS} redirects, the last one to {url}")))
+        Err(RegistryError::RedirectLoop(url.into()))
     }
 
     /// Whether credentials and tokens may be sent to a URL. If the registry uses HTTPS, they are never sent
@@ -344,6 +361,10 @@ fn build_http_client(
 fn read_ca_file(path: &Path) -> Result<TrustedCertificates, Box<dyn std::error::Error + Send + Sync>> {
     let pem = text_file::read_pem_text(path)?;
     Ok(TrustedCertificates::new(CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?)?)
+}
+
+fn is_web_page(response: &Response) -> bool {
+    response.headers().get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }
 
 fn host_and_port(url: &Url) -> String {

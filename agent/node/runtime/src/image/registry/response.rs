@@ -33,6 +33,11 @@ pub(crate) enum RegistryError {
     /// The connection failed or was interrupted.
     #[error(transparent)]
     Connection(#[from] reqwest::Error),
+    /// Some routers answer all requests with their own page while they have no internet connection.
+    #[error("a web server answered in place of the registry, which is unreachable")]
+    NotRegistry,
+    #[error("too many redirects, the last one to {0}")]
+    RedirectLoop(String),
     /// An address or response is invalid, or a response is too large.
     #[error("{0}")]
     Invalid(String),
@@ -44,6 +49,16 @@ pub(crate) enum RegistryError {
 impl RegistryError {
     pub(crate) fn unreadable(input: String, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Unreadable { input, source: source.into() }
+    }
+
+    /// Whether the error leaves open if the registry would provide the image. This includes an untrusted certificate,
+    /// which is the result of a router's page or of a wrong clock.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::NotRegistry | Self::RedirectLoop(_) | Self::RateLimited { .. } => true,
+            Self::UnexpectedStatus { status, .. } if matches!(status.as_u16(), 408 | 429) => true,
+            _ => self.is_transient(),
+        }
     }
 
     /// Whether the same request may succeed a few seconds later.

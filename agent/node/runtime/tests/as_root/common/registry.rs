@@ -259,7 +259,7 @@ impl ImageFiles {
     }
 
     pub fn respond(&self, request: &ReceivedRequest) -> Response<Vec<u8>> {
-        let Some((media_type, bytes)) = self.0.get(&request.path) else {
+        let Some((media_type, bytes)) = self.0.get(request.path.split('?').next().unwrap()) else {
             return http_response(404, &[], b"{}");
         };
         let digest = format!("sha256:{}", sha256_hex(bytes));
