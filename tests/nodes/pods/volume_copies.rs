@@ -1,5 +1,6 @@
 //! Copies, moves and recoveries of local volumes. Node 1 keeps running, and the volumes are on the other two.
 
+mod architectures;
 mod deleted;
 mod two_nodes;
 

@@ -28,6 +28,7 @@ mod simulation;
 mod spare_capacity;
 #[cfg(test)]
 mod tests;
+mod volume_moves;
 
 pub use admission::{AdmissionFailure, check_admission, pod_requests};
 pub use cache::volumes::{CLAIM_DELETION_ANNOTATION, CLAIM_DELETION_POSTPONED};

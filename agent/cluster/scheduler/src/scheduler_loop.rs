@@ -36,6 +36,7 @@ use crate::metrics::{AttemptResult, SchedulerMetrics, SchedulingAttempt};
 use crate::preemption::{can_preempt, select_preemption_candidate};
 use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
 use crate::scheduling_cycle::{FitError, choose_node};
+use crate::volume_moves::{is_movable_for_pod, request_volume_move};
 
 /// Maximum number of changes that wait for the main loop. If there are more, the watches pause.
 const EVENT_CHANNEL_CAPACITY: usize = 512;
@@ -80,6 +81,7 @@ enum FinishedWrite {
         result: Result<(), ApiWriteError>,
     },
     StatusWritten,
+    VolumeMoveRequested,
 }
 
 /// Why an API write failed. The error was already logged.
@@ -309,7 +311,7 @@ impl SchedulerLoop {
 
     /// Handles a pod whose image has no variant for its node, if a different node can run it. A pod with a
     /// controller is deleted, so that the controller replaces it. For other pods, an event tells the user to
-    /// create the pod again.
+    /// create the pod again. New local volumes move with their pod.
     fn replace_pod_on_unsuitable_node(
         &mut self,
         key: &NamespacedName,
@@ -327,22 +329,37 @@ impl SchedulerLoop {
         };
         let mut unbound_pod = (*pod).clone();
         unbound_pod.spec.get_or_insert_default().node_name = None;
-        let Ok(volumes) = self.cache.pod_volumes(key, &unbound_pod) else { return };
-        if choose_node(&self.cache, key, &unbound_pod, &volumes, snapshot, &mut self.rng).is_err() {
-            return;
-        }
-        let reason = reason.trim_start_matches("node(s) had ");
+        let Ok(mut volumes) = self.cache.pod_volumes(key, &unbound_pod) else { return };
         let owner_kind = controller_of(&pod.metadata).map(|owner| owner.kind.as_str());
         let is_replaced =
             matches!(owner_kind, Some("ReplicaSet" | "ReplicationController" | "StatefulSet" | "Job"));
-        let consequence = if is_replaced {
+        let Some(node) = snapshot.nodes.iter().find(|node| node.name == current_node) else { return };
+        let new_volumes: Vec<_> = volumes
+            .bound_volumes
+            .extract_if(.., |volume| is_replaced && is_movable_for_pod(volume, &pod, &node.pods))
+            .collect();
+        let Ok(new_node) = choose_node(&self.cache, key, &unbound_pod, &volumes, snapshot, &mut self.rng)
+        else {
+            return;
+        };
+        let reason = reason.trim_start_matches("node(s) had ");
+        let consequence = if let Some(volume) = new_volumes.first().cloned() {
+            let client = self.client.clone();
+            self.running_writes.spawn(async move {
+                // After a failure, the next change of the pod or the volume causes another attempt.
+                let _ =
+                    with_write_timeout("move volume", request_volume_move(client, &volume, &new_node)).await;
+                FinishedWrite::VolumeMoveRequested
+            });
+            "The pod's new volumes are moved to a suitable node."
+        } else if is_replaced {
             "The pod is deleted, so that another one starts on a suitable node."
         } else {
             "Create the pod again: it will go to a suitable node."
         };
         let message = format!("Node {current_node} has {reason}. {consequence}");
         let event = ApiEvent::warning(&self.scheduler_name, &*pod, "ImagePlatformMismatch", message);
-        if is_replaced {
+        if is_replaced && new_volumes.is_empty() {
             self.start_deleting_pod(key.clone(), pod, DeletionCause::UnsuitableNode, event);
         } else if self.is_new_message(key, &pod, &event.message) {
             pod_events.record(event);
@@ -491,7 +508,9 @@ impl SchedulerLoop {
                 self.retry_queue.insert((Instant::now() + MAX_BIND_BACKOFF, key));
                 return;
             }
-            FinishedWrite::SelectedNodeWritten { .. } | FinishedWrite::StatusWritten => return,
+            FinishedWrite::SelectedNodeWritten { .. }
+            | FinishedWrite::StatusWritten
+            | FinishedWrite::VolumeMoveRequested => return,
         };
         match result {
             Ok(()) => {
