@@ -27,7 +27,7 @@ use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
 use crate::pod;
 use crate::workloads::shared::generated_names::pod_template_hash;
 use crate::workloads::shared::ownership::{
-    self, count_name_collision, creation_time, is_namespace_terminating, owner_reference,
+    self, count_name_collision, creation_time, is_namespace_terminating, omit_zero, owner_reference,
 };
 use crate::workloads::shared::pod_template;
 
@@ -56,6 +56,20 @@ impl<'a> Rollout<'a> {
         self.spec.strategy.as_ref().and_then(|s| s.type_.as_deref()) == Some("Recreate")
     }
 
+    fn is_paused(&self) -> bool {
+        self.spec.paused == Some(true)
+    }
+
+    /// Whether exactly the desired pods exist, are available and have the current template.
+    fn is_complete(&self) -> bool {
+        let counts = self.current_replica_set.map(|rs| [actual_replicas(rs), available_replicas(rs)]);
+        counts.unwrap_or_default() == [self.desired_replicas; 2] && !self.has_old_replicas()
+    }
+
+    fn has_old_replicas(&self) -> bool {
+        self.old_replica_sets.iter().any(|rs| actual_replicas(rs) > 0)
+    }
+
     fn replica_sets(&self) -> impl Iterator<Item = &'a ReplicaSet> {
         self.old_replica_sets.iter().copied().chain(self.current_replica_set)
     }
@@ -82,12 +96,9 @@ pub(crate) static DEPLOYMENT_CONTROLLER: Controller = Controller {
 /// Returns the deployments whose replica sets own a pod. With the strategy Recreate, they wait for the last old
 /// pod to end.
 fn deployments_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    let deployment_of = |p: &Pod| {
-        let set = ObjectName::of_managing_controller(&p.metadata, "ReplicaSet")?;
-        let set = change.cluster.replica_sets.get(&set.namespace, &set.name)?;
-        ObjectName::of_managing_controller(&set.metadata, "Deployment")
-    };
-    change.versions().filter_map(deployment_of).collect()
+    let set = ObjectName::of_managing_controller(&change.object.metadata, "ReplicaSet");
+    let set = set.and_then(|set| change.cluster.replica_sets.get(&set.namespace, &set.name));
+    Vec::from_iter(set.and_then(|set| ObjectName::of_managing_controller(&set.metadata, "Deployment")))
 }
 
 fn reconcile_deployment(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
@@ -120,24 +131,21 @@ fn reconcile_deployment(namespace: &str, name: &str, cx: &mut ReconcileContext<'
 
 /// Returns the writes that bring the replica sets closer to the specification.
 fn next_writes(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
-    if rollout.spec.paused == Some(true) || was_deployment_scaled(rollout) {
-        let mut writes = rolling::scale_proportionally(rollout);
-        if rollout.spec.paused != Some(true) {
-            writes.extend(delete_old_replica_sets(rollout));
-        }
+    let writes = sync_current_replica_set(rollout);
+    if !writes.is_empty() {
         return writes;
     }
-    if let Some(write) = resolve_name_collision(rollout, cx) {
-        return vec![write];
-    }
-    let mut writes = sync_revision_annotations(rollout);
-    writes.extend(if rollout.is_recreate() {
+    let writes = if rollout.is_paused() || was_deployment_scaled(rollout) {
+        rolling::scale_proportionally(rollout)
+    } else if let Some(write) = resolve_name_collision(rollout, cx) {
+        vec![write]
+    } else if rollout.is_recreate() {
         roll_out_recreate(rollout, cx)
     } else {
         rolling::roll_out_rolling_update(rollout)
-    });
-    if writes.is_empty() {
-        writes = delete_old_replica_sets(rollout);
+    };
+    if writes.is_empty() && (rollout.is_paused() || rollout.is_complete()) {
+        return delete_old_replica_sets(rollout);
     }
     writes
 }
@@ -176,11 +184,11 @@ fn build_rollout<'a>(
     }
 }
 
-/// Returns maxSurge (rounded up) and maxUnavailable (rounded down) as numbers. They are never both zero.
+/// Returns maxSurge (rounded up) and maxUnavailable (rounded down) as numbers. Both are zero only for Recreate.
 fn resolve_surge_and_unavailable(spec: &DeploymentSpec, desired_replicas: i32) -> (i32, i32) {
     let strategy = spec.strategy.as_ref();
     if strategy.and_then(|s| s.type_.as_deref()) == Some("Recreate") {
-        return (0, desired_replicas);
+        return (0, 0);
     }
     let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
     let quarter = IntOrString::String("25%".to_owned());
@@ -236,6 +244,10 @@ fn requested_replicas(rs: &ReplicaSet) -> i32 {
     rs.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
+fn actual_replicas(rs: &ReplicaSet) -> i32 {
+    rs.status.as_ref().map_or(0, |status| status.replicas)
+}
+
 /// Returns the available replicas, but at most the requested number: after a scale-down, the status may be
 /// outdated.
 fn available_replicas(rs: &ReplicaSet) -> i32 {
@@ -270,7 +282,8 @@ fn collision_count(deployment: &Deployment) -> i32 {
 
 fn new_replica_set_name(rollout: &Rollout<'_>) -> String {
     let hash = pod_template_hash(&rollout.spec.template, collision_count(rollout.deployment));
-    format!("{}-{hash}", rollout.deployment.metadata.name.as_deref().unwrap_or_default())
+    // A name has at most 253 characters.
+    format!("{:.242}-{hash}", rollout.deployment.metadata.name.as_deref().unwrap_or_default())
 }
 
 /// Creates the replica set for the current template.
@@ -340,9 +353,9 @@ fn next_revision(rollout: &Rollout<'_>) -> i64 {
     rollout.old_replica_sets.iter().map(|rs| revision_number(&rs.metadata)).max().unwrap_or(0) + 1
 }
 
-/// Copies the deployment's annotations to the current replica set, where `kubectl rollout` reads them, and
+/// Copies the deployment's `minReadySeconds` and annotations to the current replica set, and
 /// updates the revision numbers of both.
-fn sync_revision_annotations(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
+fn sync_current_replica_set(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
     let mut writes = Vec::new();
     let Some(current) = rollout.current_replica_set else { return writes };
     let mut number = revision_number(&current.metadata);
@@ -360,13 +373,19 @@ fn sync_revision_annotations(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
         number = next_revision(rollout);
         annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
     }
-    if !annotations.is_empty() {
-        let version = current.metadata.resource_version.as_deref();
-        writes.push(ApiWrite::patch_metadata(
-            TargetObject::from_object(current),
-            version,
-            json!({ "annotations": annotations }),
-        ));
+    let min_ready_seconds = rollout.spec.min_ready_seconds.and_then(omit_zero);
+    if !annotations.is_empty()
+        || current.spec.as_ref().and_then(|spec| omit_zero(spec.min_ready_seconds?)) != min_ready_seconds
+    {
+        let patch = json!({
+            "metadata": { "resourceVersion": current.metadata.resource_version, "annotations": annotations },
+            "spec": { "minReadySeconds": min_ready_seconds },
+        });
+        writes.push(ApiWrite::Patch {
+            target: TargetObject::from_object(current),
+            patch,
+            success_event: None,
+        });
     }
     if get_annotation(&rollout.deployment.metadata, REVISION_ANNOTATION) != Some(number.to_string().as_str())
     {
@@ -408,7 +427,9 @@ fn roll_out_recreate(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Vec<Ap
     }
     let namespace = rollout.deployment.metadata.namespace.as_deref().unwrap_or_default();
     let old_uids = rollout.old_replica_sets.iter().filter_map(|rs| rs.metadata.uid.as_deref());
-    if !old_uids.flat_map(|uid| cx.cluster.pods_of_controller(namespace, uid)).all(pod::is_pod_finished) {
+    if rollout.has_old_replicas()
+        || !old_uids.flat_map(|uid| cx.cluster.pods_of_controller(namespace, uid)).all(pod::is_pod_finished)
+    {
         return Vec::new();
     }
     match rollout.current_replica_set {
@@ -420,29 +441,16 @@ fn roll_out_recreate(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Vec<Ap
     }
 }
 
-/// Once a rollout is complete, deletes the oldest replica sets beyond the history limit.
+/// Deletes the oldest replica sets beyond the history limit, unless they have pods or may get some.
 fn delete_old_replica_sets(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
-    let Some(current) = rollout.current_replica_set else { return Vec::new() };
-    let is_complete = requested_replicas(current) == rollout.desired_replicas
-        && available_replicas(current) == rollout.desired_replicas;
-    let limit = rollout.spec.revision_history_limit.unwrap_or(10);
-    if !is_complete || limit == i32::MAX {
-        return Vec::new();
-    }
-    let mut unused_replica_sets: Vec<_> = rollout
-        .old_replica_sets
-        .iter()
-        .filter(|rs| requested_replicas(rs) == 0 && rs.status.as_ref().is_none_or(|s| s.replicas == 0))
-        .filter(|rs| {
-            rs.status.as_ref().and_then(|s| s.observed_generation).unwrap_or(0)
-                >= rs.metadata.generation.unwrap_or(0)
-        })
-        .collect();
-    unused_replica_sets.sort_by_key(|rs| revision_number(&rs.metadata));
-    let surplus_count = rollout.old_replica_sets.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-    unused_replica_sets
+    let limit = usize::try_from(rollout.spec.revision_history_limit.unwrap_or(10)).unwrap_or(0);
+    let mut surplus_sets = rollout.old_replica_sets.clone();
+    surplus_sets.sort_by_key(|rs| revision_number(&rs.metadata));
+    surplus_sets.truncate(surplus_sets.len().saturating_sub(limit));
+    surplus_sets
         .into_iter()
-        .take(surplus_count)
-        .map(|rs| ApiWrite::delete(TargetObject::from_object(*rs)))
+        .filter(|rs| requested_replicas(rs) == 0 && actual_replicas(rs) == 0)
+        .filter(|rs| rs.status.as_ref().and_then(|s| s.observed_generation) >= rs.metadata.generation)
+        .map(|rs| ApiWrite::delete(TargetObject::from_object(rs)))
         .collect()
 }

@@ -66,7 +66,7 @@ pub(super) fn scale_proportionally(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
     let active_replica_sets: Vec<&ReplicaSet> =
         rollout.replica_sets().filter(|rs| requested_replicas(rs) > 0).collect();
     if let [] | [_] = active_replica_sets[..] {
-        let single_replica_set = active_replica_sets.first().copied().or(rollout.current_replica_set);
+        let single_replica_set = active_replica_sets.first().copied().or(rollout.replica_sets().last());
         let Some(rs) = single_replica_set else { return Vec::new() };
         return if requested_replicas(rs) == rollout.desired_replicas
             && is_annotated_with_desired_replicas(rs, rollout.desired_replicas)
@@ -79,6 +79,7 @@ pub(super) fn scale_proportionally(rollout: &Rollout<'_>) -> Vec<ApiWrite> {
     // The new replica set is complete, so the old ones are no longer needed.
     if let Some(current) = rollout.current_replica_set
         && requested_replicas(current) == rollout.desired_replicas
+        && is_annotated_with_desired_replicas(current, rollout.desired_replicas)
         && available_replicas(current) == rollout.desired_replicas
     {
         let old_replica_sets = rollout.old_replica_sets.iter().filter(|rs| requested_replicas(rs) > 0);
@@ -111,7 +112,11 @@ fn distribute_replicas(rollout: &Rollout<'_>, mut active_replica_sets: Vec<&Repl
             f64::from(requested_replicas(rs)) * f64::from(new_max_replicas) / f64::from(old_max_replicas);
         #[allow(clippy::cast_possible_truncation)]
         let change = exact_size.round() as i32 - requested_replicas(rs);
-        let change = if remaining > 0 { change.clamp(0, remaining) } else { change.clamp(remaining, 0) };
+        let change = match remaining {
+            0 => 0,
+            1.. => change.min(remaining),
+            _ => change.max(remaining),
+        };
         remaining -= change;
         sizes.push(requested_replicas(rs) + change);
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
+use kube_core::ResourceExt;
 
 use super::{Rollout, available_replicas, requested_replicas};
 use crate::framework::reconcile::ReconcileContext;
@@ -14,6 +15,7 @@ const AVAILABLE_CONDITION: &str = "Available";
 const PROGRESSING_CONDITION: &str = "Progressing";
 const REPLICA_FAILURE_CONDITION: &str = "ReplicaFailure";
 const DEADLINE_EXCEEDED_REASON: &str = "ProgressDeadlineExceeded";
+const PAUSED_REASON: &str = "DeploymentPaused";
 const COMPLETE_REASON: &str = "NewReplicaSetAvailable";
 
 /// Writes the status if it has changed, and requests a reconcile at the progress deadline.
@@ -27,15 +29,14 @@ pub(super) fn sync_deployment_status(
     status.conditions = old_status.conditions.clone();
     let availability = available_condition(rollout, &status);
     set_condition(&mut status, availability, cx);
-    if let Some(condition) = progressing_condition(rollout, &old_status, &status, cx, outcome) {
+    if rollout.spec.progress_deadline_seconds == Some(i32::MAX) {
+        remove_condition(&mut status, PROGRESSING_CONDITION);
+    } else if let Some(condition) = progressing_condition(rollout, &old_status, &status, cx, outcome) {
         set_condition(&mut status, condition, cx);
     }
     match replica_failure_condition(rollout) {
         Some(condition) => set_condition(&mut status, condition, cx),
-        None => status
-            .conditions
-            .iter_mut()
-            .for_each(|list| list.retain(|c| c.type_ != REPLICA_FAILURE_CONDITION)),
+        None => remove_condition(&mut status, REPLICA_FAILURE_CONDITION),
     }
     if rollout.deployment.status.as_ref() != Some(&status) {
         let deployment = Deployment { status: Some(status), ..rollout.deployment.clone() };
@@ -58,16 +59,16 @@ fn count_replicas(rollout: &Rollout<'_>, old_status: &DeploymentStatus) -> Deplo
         ready_replicas: omit_zero(sum(|s| s.ready_replicas.unwrap_or(0))),
         available_replicas: omit_zero(available_count),
         unavailable_replicas: omit_zero(total - available_count),
-        terminating_replicas: omit_zero(sum(|s| s.terminating_replicas.unwrap_or(0))),
+        terminating_replicas: Some(sum(|s| s.terminating_replicas.unwrap_or(0))),
         collision_count: old_status.collision_count,
         conditions: None,
     }
 }
 
-fn new_condition(type_: &str, status: bool, reason: &str, message: String) -> DeploymentCondition {
+fn new_condition(type_: &str, status: &str, reason: &str, message: String) -> DeploymentCondition {
     DeploymentCondition {
         type_: type_.to_owned(),
-        status: if status { "True" } else { "False" }.to_owned(),
+        status: status.to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message),
         ..DeploymentCondition::default()
@@ -77,10 +78,10 @@ fn new_condition(type_: &str, status: bool, reason: &str, message: String) -> De
 fn available_condition(rollout: &Rollout<'_>, status: &DeploymentStatus) -> DeploymentCondition {
     if status.available_replicas.unwrap_or(0) >= rollout.min_available() {
         let message = "Deployment has minimum availability.".to_owned();
-        new_condition(AVAILABLE_CONDITION, true, "MinimumReplicasAvailable", message)
+        new_condition(AVAILABLE_CONDITION, "True", "MinimumReplicasAvailable", message)
     } else {
         let message = "Deployment does not have minimum availability.".to_owned();
-        new_condition(AVAILABLE_CONDITION, false, "MinimumReplicasUnavailable", message)
+        new_condition(AVAILABLE_CONDITION, "False", "MinimumReplicasUnavailable", message)
     }
 }
 
@@ -93,23 +94,19 @@ fn replica_failure_condition(rollout: &Rollout<'_>) -> Option<DeploymentConditio
     let message = condition.message.clone().unwrap_or_default();
     Some(new_condition(
         REPLICA_FAILURE_CONDITION,
-        true,
+        "True",
         condition.reason.as_deref().unwrap_or_default(),
         message,
     ))
 }
 
-fn is_rollout_complete(rollout: &Rollout<'_>, status: &DeploymentStatus) -> bool {
-    let desired_replicas = rollout.desired_replicas;
-    status.updated_replicas.unwrap_or(0) == desired_replicas
-        && status.replicas.unwrap_or(0) == desired_replicas
-        && status.available_replicas.unwrap_or(0) == desired_replicas
+fn old_replicas(status: &DeploymentStatus) -> i32 {
+    status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0)
 }
 
 fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
-    let outdated = |s: &DeploymentStatus| s.replicas.unwrap_or(0) - s.updated_replicas.unwrap_or(0);
     new.updated_replicas > old.updated_replicas
-        || outdated(new) < outdated(old)
+        || old_replicas(new) < old_replicas(old)
         || new.ready_replicas > old.ready_replicas
         || new.available_replicas > old.available_replicas
 }
@@ -123,68 +120,50 @@ fn progressing_condition(
     outcome: &mut ReconcileOutcome,
 ) -> Option<DeploymentCondition> {
     let deadline = rollout.spec.progress_deadline_seconds.unwrap_or(600);
-    if deadline == i32::MAX {
-        return None;
-    }
     let current_condition = find_condition(old_status, PROGRESSING_CONDITION);
     let reason = current_condition.and_then(|c| c.reason.as_deref()).unwrap_or_default();
-    if let Some(failure) = cx.last_failure.filter(|_| rollout.current_replica_set.is_none()) {
-        return Some(new_condition(
-            PROGRESSING_CONDITION,
-            false,
-            "ReplicaSetCreateError",
-            failure.message.clone(),
-        ));
+    let progressing = |status: &str, reason: &str, message: String| {
+        Some(new_condition(PROGRESSING_CONDITION, status, reason, message))
+    };
+    if rollout.is_paused() {
+        // A pause must not hide that the rollout has failed.
+        return progressing("Unknown", PAUSED_REASON, "Deployment is paused".to_owned())
+            .filter(|_| reason != DEADLINE_EXCEEDED_REASON);
     }
-    if rollout.spec.paused == Some(true) {
-        return Some(new_condition(
-            PROGRESSING_CONDITION,
-            true,
-            "DeploymentPaused",
-            "Deployment is paused".to_owned(),
-        ));
+    let subject = match (rollout.current_replica_set, cx.last_failure) {
+        (Some(rs), _) => format!("ReplicaSet {:?}", rs.name_any()),
+        (None, Some(failure)) => {
+            return progressing("False", "ReplicaSetCreateError", failure.message.clone());
+        }
+        (None, None) => format!("Deployment {:?}", rollout.deployment.name_any()),
+    };
+    if rollout.is_complete() {
+        return progressing("True", COMPLETE_REASON, format!("{subject} has successfully progressed."));
     }
-    let name = rollout.current_replica_set.and_then(|rs| rs.metadata.name.as_deref()).unwrap_or_default();
-    let subject = format!("ReplicaSet {name:?}");
-    if is_rollout_complete(rollout, new_status) {
-        return Some(new_condition(
-            PROGRESSING_CONDITION,
-            true,
-            COMPLETE_REASON,
-            format!("{subject} has successfully progressed."),
-        ));
-    }
-    if reason == "DeploymentPaused" {
-        return Some(new_condition(
-            PROGRESSING_CONDITION,
-            true,
-            "DeploymentResumed",
-            "Deployment is resumed".to_owned(),
-        ));
-    }
-    // The deadline starts again with a new template, but not when a pod is lost after a complete rollout.
-    let has_new_template = reason == COMPLETE_REASON
-        && !current_condition.and_then(|c| c.message.as_ref()).is_some_and(|m| m.contains(name));
-    if current_condition.is_none() || has_new_template || has_progressed(old_status, new_status) {
-        outcome.requeue_within(Duration::from_secs(u64::try_from(deadline).unwrap_or(0)));
-        return Some(new_condition(
-            PROGRESSING_CONDITION,
-            true,
-            "ReplicaSetUpdated",
-            format!("{subject} is progressing."),
-        ));
-    }
-    if matches!(reason, COMPLETE_REASON | DEADLINE_EXCEEDED_REASON) {
+    // The deadline starts again with each template. Only the message records to which template a condition belongs.
+    let has_started = reason != COMPLETE_REASON || rollout.current_replica_set.is_some();
+    let has_new_template = has_started
+        && current_condition.is_none_or(|c| {
+            if c.status == "Unknown" {
+                // The conditions of a pause name no template.
+                return old_replicas(new_status) > old_replicas(old_status);
+            }
+            !c.message.as_ref().is_some_and(|message| message.starts_with(&subject))
+        });
+    // Scaling and the loss of pods are no rollouts, and have no deadline.
+    if reason == COMPLETE_REASON && !rollout.has_old_replicas() && !has_new_template {
         return None;
     }
-    is_progress_deadline_exceeded(current_condition, deadline, cx, outcome).then(|| {
-        new_condition(
-            PROGRESSING_CONDITION,
-            false,
-            DEADLINE_EXCEEDED_REASON,
-            format!("{subject} has timed out progressing."),
-        )
-    })
+    if has_new_template || has_progressed(old_status, new_status) {
+        outcome.requeue_within(Duration::from_secs(u64::try_from(deadline).unwrap_or(0)));
+        return progressing("True", "ReplicaSetUpdated", format!("{subject} is progressing."));
+    }
+    match reason {
+        PAUSED_REASON => progressing("Unknown", "DeploymentResumed", "Deployment is resumed".to_owned()),
+        COMPLETE_REASON | DEADLINE_EXCEEDED_REASON => None,
+        _ => progressing("False", DEADLINE_EXCEEDED_REASON, format!("{subject} has timed out progressing."))
+            .filter(|_| is_progress_deadline_exceeded(current_condition, deadline, cx, outcome)),
+    }
 }
 
 /// Whether the progress deadline has passed. If not, requests a reconcile when it does.
@@ -207,6 +186,10 @@ fn is_progress_deadline_exceeded(
 
 fn find_condition<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCondition> {
     status.conditions.as_ref()?.iter().find(|c| c.type_ == kind)
+}
+
+fn remove_condition(status: &mut DeploymentStatus, kind: &str) {
+    status.conditions.iter_mut().for_each(|list| list.retain(|c| c.type_ != kind));
 }
 
 /// Replaces a condition. Its update time changes if another of its fields changes, or if the rollout has

@@ -128,6 +128,18 @@ impl DeploymentFixture {
         self.sim.get("default", "web").unwrap()
     }
 
+    /// Returns the status and the reason of a condition.
+    fn condition(&self, kind: &str) -> String {
+        let conditions = self.get_deployment().status.unwrap().conditions.unwrap();
+        let condition = conditions.into_iter().find(|c| c.type_ == kind).unwrap();
+        format!("{} {}", condition.status, condition.reason.unwrap())
+    }
+
+    fn edit_spec(&mut self, field: &str, value: Value) {
+        self.sim.edit::<Deployment>("default", "web", |v| v["spec"][field] = value);
+        self.reconcile_until_idle();
+    }
+
     fn set_template(&mut self, version: i32) {
         self.sim
             .edit::<Deployment>("default", "web", |v| v["spec"]["template"] = template_with_version(version));
@@ -172,16 +184,13 @@ proptest! {
 fn first_rollout_reports_conditions_that_kubectl_waits_for() {
     let mut fixture = DeploymentFixture::new(deployment_with_strategy(3, &rolling_update_strategy(1, 1)));
     fixture.reconcile_until_idle();
-    let condition = |fixture: &DeploymentFixture, kind: &str| {
-        let status = fixture.get_deployment().status.unwrap();
-        let condition = status.conditions.unwrap().into_iter().find(|c| c.type_ == kind).unwrap();
-        (condition.status, condition.reason.unwrap())
-    };
-    assert_eq!(condition(&fixture, "Available"), ("False".into(), "MinimumReplicasUnavailable".into()));
-    assert_eq!(condition(&fixture, "Progressing"), ("True".into(), "ReplicaSetUpdated".into()));
+    assert_eq!(fixture.condition("Available"), "False MinimumReplicasUnavailable");
+    assert_eq!(fixture.condition("Progressing"), "True ReplicaSetUpdated");
     fixture.complete_rollout();
-    assert_eq!(condition(&fixture, "Available"), ("True".into(), "MinimumReplicasAvailable".into()));
-    assert_eq!(condition(&fixture, "Progressing"), ("True".into(), "NewReplicaSetAvailable".into()));
+    assert_eq!(fixture.condition("Available"), "True MinimumReplicasAvailable");
+    assert_eq!(fixture.condition("Progressing"), "True NewReplicaSetAvailable");
+    assert_eq!(fixture.get_deployment().status.unwrap().terminating_replicas, Some(0));
+    assert_eq!(json!(fixture.sim.all::<ReplicaSet>())[0]["status"]["terminatingReplicas"], 0);
     let deployment = fixture.get_deployment();
     assert_eq!(deployment.status.as_ref().unwrap().observed_generation, deployment.metadata.generation);
     assert_eq!(deployment.metadata.annotations.unwrap()[super::REVISION_ANNOTATION], "1");
@@ -368,5 +377,90 @@ fn replica_failure_is_reported_by_deployment() {
         fixture.sim.edit::<ReplicaSet>("default", &name, |v| v["status"]["conditions"] = conditions.clone());
         fixture.reconcile_until_delivered(&ReconcileKey::new(&DEPLOYMENT_CONTROLLER, "default", "web"));
         assert_eq!(failure_message(&fixture).as_deref(), expected);
+    }
+}
+
+#[test]
+fn recreate_is_available_only_with_all_replicas() {
+    let mut fixture = DeploymentFixture::new(deployment_with_strategy(2, &json!({"type": "Recreate"})));
+    for expected_status in ["False", "False", "True"] {
+        fixture.reconcile_until_idle();
+        assert!(fixture.condition("Available").starts_with(expected_status));
+        fixture.make_one_pod_ready(0);
+    }
+}
+
+#[test]
+fn scaling_and_pausing_are_no_progress() {
+    let mut fixture = DeploymentFixture::new(deployment_with_strategy(1, &rolling_update_strategy(1, 0)));
+    fixture.complete_rollout();
+    for (field, value, expected) in [
+        ("replicas", json!(2), "True NewReplicaSetAvailable"),
+        ("paused", json!(true), "Unknown DeploymentPaused"),
+        ("paused", json!(false), "Unknown DeploymentResumed"),
+        ("template", template_with_version(2), "True ReplicaSetUpdated"),
+    ] {
+        fixture.edit_spec(field, value);
+        assert_eq!(fixture.condition("Progressing"), expected);
+    }
+}
+
+#[test]
+fn exceeded_deadline_outlasts_a_pause_but_not_a_correction() {
+    for strategy in [rolling_update_strategy(1, 0), json!({"type": "Recreate"})] {
+        let mut fixture = DeploymentFixture::new(deployment_with_strategy(1, &strategy));
+        fixture.edit_spec("progressDeadlineSeconds", json!(0));
+        fixture.edit_spec("progressDeadlineSeconds", json!(600));
+        for is_paused in [true, false] {
+            fixture.edit_spec("paused", json!(is_paused));
+            assert_eq!(fixture.condition("Progressing"), "False ProgressDeadlineExceeded");
+        }
+        fixture.set_template(2);
+        // The replica sets are not reconciled, so the counts show no progress.
+        while !fixture.reconcile_until_delivered(&ReconcileKey::new(&DEPLOYMENT_CONTROLLER, "default", "web"))
+        {
+        }
+        assert_eq!(fixture.condition("Progressing"), "True ReplicaSetUpdated");
+    }
+}
+
+#[test]
+fn paused_deployment_maintains_its_replica_sets() {
+    let mut fixture = DeploymentFixture::new(deployment_with_strategy(0, &rolling_update_strategy(1, 0)));
+    fixture.reconcile_until_idle();
+    fixture.edit_spec("template", template_with_version(2));
+    fixture.edit_spec("paused", json!(true));
+    fixture.edit_spec("revisionHistoryLimit", json!(0));
+    for seconds in [Some(5), None] {
+        fixture.edit_spec("minReadySeconds", json!(seconds));
+        let sets = fixture.sim.all::<ReplicaSet>().into_iter();
+        assert_eq!(sets.map(|rs| rs.spec.unwrap().min_ready_seconds).collect::<Vec<_>>(), [seconds]);
+    }
+    fixture.edit_spec("revisionHistoryLimit", json!(1));
+    fixture.edit_spec("template", template_with_version(3));
+    fixture.edit_spec("replicas", json!(2));
+    assert_eq!(fixture.active_and_ready_pods(), (2, 0));
+}
+
+#[test]
+fn rollout_first_deletes_the_old_pod_next_to_a_new_pod() {
+    for shared_node in ["n1", "n2"] {
+        let mut fixture = DeploymentFixture::new(deployment_with_strategy(2, &rolling_update_strategy(1, 0)));
+        let bind_pods = |sim: &mut SimulatedApi, nodes: &[&str]| {
+            let pods = sim.all::<Pod>().into_iter().filter(|p| pod::assigned_node(p).is_none());
+            for (p, node) in pods.zip(nodes) {
+                sim.edit::<Pod>("default", &p.metadata.name.unwrap(), |v| {
+                    v["spec"]["nodeName"] = json!(node)
+                });
+            }
+        };
+        fixture.complete_rollout();
+        bind_pods(&mut fixture.sim, &["n1", "n2"]);
+        fixture.edit_spec("template", template_with_version(2));
+        bind_pods(&mut fixture.sim, &[shared_node]);
+        fixture.make_one_pod_ready(0);
+        fixture.reconcile_until_idle();
+        let deleted_pod = fixture.sim.all::<Pod>().into_iter().find(|p| !pod::is_pod_active(p)).unwrap();
+        assert_eq!(pod::assigned_node(&deleted_pod), Some(shared_node));
     }
 }
