@@ -114,7 +114,7 @@ fn pods_without_job(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
             job.is_some_and(|job| job.metadata.uid.as_ref() == Some(&owner.uid))
         })
     };
-    names_of(change.versions().filter(|p| has_job_tracking_finalizer(p) && !has_job(p)))
+    names_of(Some(change.object).filter(|p| has_job_tracking_finalizer(p) && !has_job(p)))
 }
 
 fn pods_of_deleted_job(change: &ObjectChange<'_, Job>) -> Vec<ObjectName> {
@@ -148,7 +148,10 @@ fn reconcile_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> 
     if is_deleting {
         // Create no pods, but still count those that end.
     } else if job_result.is_some() {
-        later_writes.extend(view.active_pods.iter().map(|p| ownership::delete_pod(COMPONENT, job, p)));
+        // The failure is stored first. The pods are then counted before they end, so their exit codes do not matter.
+        if finish::is_failing(job) {
+            later_writes.extend(view.active_pods.iter().map(|p| ownership::delete_pod(COMPONENT, job, p)));
+        }
     } else {
         let mut budget = PendingPodBudget::new(job, cx.cluster);
         let writes = manage::manage_job_pods(&view, &mut budget, cx, &mut outcome);
@@ -233,7 +236,9 @@ fn sync_job_status(
         ..job.status.clone().unwrap_or_default()
     };
     let mut events = Vec::new();
-    finish::sync_suspended_condition(view, &mut status, &mut events, cx);
+    if job_result.is_none() {
+        finish::sync_suspended_condition(view, &mut status, &mut events, cx);
+    }
     if !view.is_suspended() {
         status.start_time.get_or_insert_with(|| cx.api_timestamp());
     } else if job_result.is_none() {

@@ -1,6 +1,6 @@
 //! The controller of ReplicaSets and ReplicationControllers, which work in the same way.
 
-use std::{cmp::Ordering, collections::HashMap, time::Duration};
+use std::{cmp::Reverse, collections::HashMap, time::Duration};
 
 use k8s_openapi::{
     api::{
@@ -89,7 +89,7 @@ fn reconcile_replica_set(namespace: &str, name: &str, cx: &mut ReconcileContext<
             fully_labeled_replicas: omit_zero(counts.fully_labeled),
             ready_replicas: omit_zero(counts.ready),
             available_replicas: omit_zero(counts.available),
-            terminating_replicas: omit_zero(counts.terminating),
+            terminating_replicas: Some(counts.terminating),
             observed_generation: set.metadata.generation,
             conditions: with_replica_failure(
                 old_status.conditions.as_deref(),
@@ -197,7 +197,9 @@ fn manage_replicas<K: TypedKind>(
         outcome.writes = (0..new_count).filter_map(|_| create_replica(view, object, cx)).collect();
     } else if active_pods.len() > view.desired_replicas {
         let surplus_count = (active_pods.len() - view.desired_replicas).min(BURST_REPLICAS);
-        outcome.writes = select_pods_to_delete(active_pods, surplus_count, cx)
+        let related_pods = count_related_pods(view.meta, cx);
+        let rank = |p| (pod_deletion_cost(p), Reverse(related_pods.get(&pod::assigned_node(p)).copied()));
+        outcome.writes = select_pods_to_delete(active_pods, surplus_count, rank)
             .into_iter()
             .map(|p| delete_replica(view, object, p))
             .collect();
@@ -256,52 +258,38 @@ fn delete_replica<K: TypedKind>(view: &ReplicaControllerSpec<'_>, object: &K, p:
     ownership::delete_pod(view.component, object, p)
 }
 
-/// Selects the pods to delete in a scale-down, in upstream's order: first those that are not bound, not ready
-/// or new.
-pub(crate) fn select_pods_to_delete<'a>(
-    mut active_pods: Vec<&'a Pod>,
-    surplus_count: usize,
-    cx: &ReconcileContext<'_>,
-) -> Vec<&'a Pod> {
-    let mut pods_per_node: HashMap<&str, usize> = HashMap::new();
-    for p in &active_pods {
-        if let Some(node) = pod::assigned_node(p) {
-            *pods_per_node.entry(node).or_default() += 1;
+/// Counts the active pods of all ReplicaSets of the same owner by node, so that a rollout leaves the pods spread.
+fn count_related_pods<'a>(meta: &ObjectMeta, cx: &ReconcileContext<'a>) -> HashMap<Option<&'a str>, usize> {
+    let mut counts = HashMap::new();
+    let Some(owner) = pod::controller_of(meta) else { return counts };
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let sets = cx.cluster.replica_sets.in_namespace(namespace);
+    for set in sets.filter(|set| ownership::is_controlled_by(&set.metadata, &owner.uid)) {
+        let pods = cx.cluster.pods_of_controller(namespace, set.metadata.uid.as_deref().unwrap_or_default());
+        for p in pods.filter(|p| pod::is_pod_active(p)) {
+            *counts.entry(pod::assigned_node(p)).or_default() += 1;
         }
     }
-    let pods_on_same_node =
-        |p: &Pod| pod::assigned_node(p).and_then(|node| pods_per_node.get(node)).copied().unwrap_or(0);
-    active_pods
-        .sort_by(|a, b| compare_deletion_priority(a, b, pods_on_same_node(a), pods_on_same_node(b), cx));
-    active_pods.truncate(surplus_count);
-    active_pods
+    counts
 }
 
-fn compare_deletion_priority(
-    a: &Pod,
-    b: &Pod,
-    same_node_a: usize,
-    same_node_b: usize,
-    cx: &ReconcileContext<'_>,
-) -> Ordering {
-    let phase = |p: &Pod| match pod::pod_phase(p) {
-        "Pending" => 0,
-        "Unknown" => 1,
-        _ => 2,
-    };
-    let ready_since =
-        |p: &Pod| p.metadata.uid.as_ref().and_then(|uid| cx.cluster.ready_since.get(uid)).copied();
-    pod::assigned_node(a)
-        .is_some()
-        .cmp(&pod::assigned_node(b).is_some())
-        .then_with(|| phase(a).cmp(&phase(b)))
-        .then_with(|| pod::is_pod_ready(a).cmp(&pod::is_pod_ready(b)))
-        .then_with(|| pod_deletion_cost(a).cmp(&pod_deletion_cost(b)))
-        .then_with(|| same_node_b.cmp(&same_node_a))
-        .then_with(|| ready_since(b).cmp(&ready_since(a)))
-        .then_with(|| pod::container_restarts(b).cmp(&pod::container_restarts(a)))
-        .then_with(|| b.metadata.creation_timestamp.cmp(&a.metadata.creation_timestamp))
-        .then_with(|| a.metadata.name.cmp(&b.metadata.name))
+/// Selects the pods to delete in a scale-down, in upstream's order: first those that are not bound or not ready, then
+/// those with the lowest `rank`, and then the newest.
+pub(crate) fn select_pods_to_delete<'a, R: Ord>(
+    mut active_pods: Vec<&'a Pod>,
+    surplus_count: usize,
+    rank: impl Fn(&'a Pod) -> R,
+) -> Vec<&'a Pod> {
+    active_pods.sort_by_cached_key(|&p| {
+        let phase = ["Unknown", "Running"].iter().position(|phase| *phase == pod::pod_phase(p));
+        let ready = pod::pod_condition(p, "Ready").filter(|c| c.status == "True");
+        let ready_time = ready.and_then(|c| c.last_transition_time.as_ref());
+        let stability =
+            (ready_time.map(Reverse), Reverse((pod::container_restarts(p), &p.metadata.creation_timestamp)));
+        (pod::assigned_node(p).is_some(), phase, ready.is_some(), rank(p), stability, &p.metadata.name)
+    });
+    active_pods.truncate(surplus_count);
+    active_pods
 }
 
 fn pod_deletion_cost(p: &Pod) -> i32 {

@@ -30,7 +30,7 @@ pub(super) fn manage_job_pods(
 ) -> Vec<ApiWrite> {
     let active_count = view.active_pods.len();
     let desired_count = desired_active_pods(view);
-    let surplus_pods = select_surplus_pods(view, active_count.saturating_sub(desired_count), cx);
+    let surplus_pods = select_surplus_pods(view, active_count.saturating_sub(desired_count));
     if !surplus_pods.is_empty() {
         return surplus_pods.into_iter().flat_map(|p| delete_uncounted_pod(view, p)).collect();
     }
@@ -55,9 +55,11 @@ pub(super) fn manage_job_pods(
         return Vec::new();
     }
     if is_indexed_job(view.spec) {
-        let available_indexes = pending_indexes(view)
-            .filter(|i| !view.has_backoff_limit_per_index() || is_backoff_over(i.to_string()));
-        let new_indexes: Vec<u32> = available_indexes.take(missing_count).collect();
+        // An index in its backoff keeps its turn, so that higher indexes do not overtake it.
+        let new_indexes: Vec<u32> = pending_indexes(view)
+            .take(missing_count)
+            .filter(|i| !view.has_backoff_limit_per_index() || is_backoff_over(i.to_string()))
+            .collect();
         new_indexes.into_iter().map(|index| create_job_pod(view, Some(index), cx)).collect()
     } else {
         (0..missing_count).map(|_| create_job_pod(view, None, cx)).collect()
@@ -81,13 +83,15 @@ fn desired_active_pods(view: &JobView<'_>) -> usize {
 
 /// Returns the pods to delete: those with a duplicate or finished index, and as many others as are needed to
 /// delete at least `min_count` pods.
-fn select_surplus_pods<'a>(view: &JobView<'a>, min_count: usize, cx: &ReconcileContext<'_>) -> Vec<&'a Pod> {
+fn select_surplus_pods<'a>(view: &JobView<'a>, min_count: usize) -> Vec<&'a Pod> {
     let mut selected_pods: Vec<&Pod> = Vec::new();
     let mut remaining_pods = view.active_pods.clone();
     if is_indexed_job(view.spec) {
         let mut used_indexes = HashSet::new();
         let completions = view.completions().unwrap_or(0);
-        remaining_pods.sort_by_key(|p| p.metadata.creation_timestamp.clone());
+        // Of two pods with the same index, the pod that a scale-down would delete last stays.
+        remaining_pods = select_pods_to_delete(remaining_pods, usize::MAX, |_| ());
+        remaining_pods.reverse();
         (remaining_pods, selected_pods) = remaining_pods.into_iter().partition(|p| {
             completion_index(p).is_some_and(|i| {
                 usize::try_from(i).is_ok_and(|i| i < completions)
@@ -97,7 +101,7 @@ fn select_surplus_pods<'a>(view: &JobView<'a>, min_count: usize, cx: &ReconcileC
         });
     }
     let additional_count = min_count.saturating_sub(selected_pods.len());
-    selected_pods.extend(select_pods_to_delete(remaining_pods, additional_count, cx));
+    selected_pods.extend(select_pods_to_delete(remaining_pods, additional_count, |_| ()));
     selected_pods.truncate(BURST_REPLICAS);
     selected_pods
 }

@@ -24,9 +24,6 @@ pub(super) enum FailureAction {
 /// Returns the action of the first rule that matches, or `Count`.
 pub(super) fn evaluate_pod_failure_policy(spec: &JobSpec, p: &Pod) -> FailureAction {
     let rules = spec.pod_failure_policy.as_ref().map(|policy| policy.rules.as_slice()).unwrap_or_default();
-    if pod::pod_phase(p) != "Failed" {
-        return FailureAction::Count;
-    }
     for (i, rule) in rules.iter().enumerate() {
         let Some(message) = explain_rule_match(rule, p) else { continue };
         return match rule.action.as_str() {

@@ -34,6 +34,8 @@ pub(super) struct PodTally<'a> {
     pub(super) index_failures: HashMap<u32, u32>,
     /// Finished pods that are stored in the status but still have their finalizer.
     pub(super) uncounted: UncountedTerminatedPods,
+    /// Failed pods that enter the status only after their index has a new pod.
+    delayed_failures: usize,
     /// The message if the failure of one pod fails the whole job.
     pub(super) job_failure_message: Option<String>,
     /// Pods whose finalizer can be removed once the status has been written.
@@ -46,10 +48,12 @@ impl<'a> PodTally<'a> {
         let uncounted_uids: HashSet<String> = tally.uncounted_pod_uids().cloned().collect();
         let completions = spec.completions.and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
         let is_indexed = is_indexed_job(spec);
-        // After the job has failed, pods that are deleted while they run count as failed at once.
-        let only_after_end = only_replaces_failed_pods(spec) && !finish::is_failing(job);
-        tally.count_index_failures(spec, pods, only_after_end);
+        let only_after_end = only_replaces_failed_pods(spec);
         let is_result_decided = finish::is_result_decided(job) || job.metadata.deletion_timestamp.is_some();
+        // Pods that are stopped because the job ends do not fail their indexes.
+        if !is_result_decided {
+            tally.count_index_failures(spec, pods, only_after_end);
+        }
         for p in pods.iter().filter(|p| has_job_tracking_finalizer(p)) {
             let uid = p.metadata.uid.clone().unwrap_or_default();
             // The pod's annotations contain the number of failures of its index. Keep the pod until the next
@@ -61,14 +65,19 @@ impl<'a> PodTally<'a> {
                 tally.pods_to_release.extend((!is_still_needed).then_some(p));
             } else if tally.pods_to_release.len() >= MAX_UNCOUNTED_PODS {
                 continue;
+            } else if is_indexed
+                && !pod::is_pod_active(p)
+                && completion_index(p).is_none_or(|i| i >= completions)
+            {
+                tally.pods_to_release.push(p);
             } else if pod::pod_phase(p) == "Succeeded" {
                 tally.pods_to_release.push(p);
                 if !is_indexed {
                     tally.uncounted.succeeded.get_or_insert_default().push(uid);
-                } else if let Some(index) = completion_index(p).filter(|i| *i < completions) {
+                } else if let Some(index) = completion_index(p) {
                     tally.completed_indexes.insert(index, index);
                 }
-            } else if is_pod_failed(p, only_after_end) {
+            } else if is_pod_failed(p, only_after_end) || finish::is_failing(job) {
                 tally.pods_to_release.extend((!is_still_needed).then_some(p));
                 match policy::evaluate_pod_failure_policy(spec, p) {
                     // Without its uid in the status, the pod is not counted.
@@ -78,7 +87,13 @@ impl<'a> PodTally<'a> {
                     }
                     FailureAction::Count | FailureAction::FailIndex => {}
                 }
-                tally.uncounted.failed.get_or_insert_default().push(uid);
+                if is_still_needed {
+                    tally.delayed_failures += 1;
+                } else {
+                    tally.uncounted.failed.get_or_insert_default().push(uid);
+                }
+            } else if is_result_decided && p.metadata.deletion_timestamp.is_some() {
+                tally.pods_to_release.push(p);
             }
         }
         let uid_count = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
@@ -86,7 +101,7 @@ impl<'a> PodTally<'a> {
             tally.counted_succeeded = tally.completed_indexes.len();
         }
         tally.succeeded = tally.counted_succeeded + uid_count(&tally.uncounted.succeeded);
-        tally.failed = tally.counted_failed + uid_count(&tally.uncounted.failed);
+        tally.failed = tally.counted_failed + uid_count(&tally.uncounted.failed) + tally.delayed_failures;
         tally
     }
 
@@ -164,6 +179,7 @@ impl<'a> PodTally<'a> {
             ),
             index_failures: HashMap::new(),
             uncounted: UncountedTerminatedPods { failed, succeeded },
+            delayed_failures: 0,
             job_failure_message: None,
             pods_to_release: Vec::new(),
         }
@@ -175,7 +191,9 @@ impl<'a> PodTally<'a> {
 
     /// Whether all finished pods have been counted.
     pub(super) fn is_everything_counted(&self) -> bool {
-        self.pods_to_release.is_empty() && self.uncounted_pod_uids().next().is_none()
+        self.pods_to_release.is_empty()
+            && self.delayed_failures == 0
+            && self.uncounted_pod_uids().next().is_none()
     }
 }
 

@@ -408,6 +408,38 @@ fn job_fails_when_too_many_indexes_have_failed() {
     assert_eq!(tracked_pod_count(&fixture), 0);
 }
 
+#[test]
+fn index_in_backoff_is_not_overtaken() {
+    let mut fixture =
+        fixture_with_job(json!({"completions": 2, "completionMode": "Indexed", "backoffLimitPerIndex": 1}));
+    fixture.end_pod(&active_pod_names(&fixture)[0], "Failed");
+    fixture.reconcile_until_idle();
+    assert_eq!(job_status(&fixture).uncounted_terminated_pods.unwrap().failed, None);
+    fixture.advance_time(Duration::from_secs(10));
+    assert!(active_pod_with_index(&fixture, 0).is_some());
+    assert_eq!(job_status(&fixture).failed, Some(1));
+}
+
+#[test]
+fn pod_that_a_failed_job_stops_does_not_fail_its_index() {
+    let mut fixture = fixture_with_job(
+        json!({"completionMode": "Indexed", "backoffLimitPerIndex": 0, "activeDeadlineSeconds": 5}),
+    );
+    fixture.advance_time(Duration::from_secs(5));
+    let status = job_status(&fixture);
+    assert_eq!((status.failed, status.failed_indexes.as_deref()), (Some(1), Some("")));
+}
+
+#[test]
+fn job_that_its_suspension_completes_is_not_suspended() {
+    let mut fixture = fixture_with_job(json!({"parallelism": 2, "completions": null}));
+    fixture.end_pod(&active_pod_names(&fixture)[0], "Succeeded");
+    fixture.sim.edit::<Job>("default", "pi", |j| j["spec"]["suspend"] = json!(true));
+    fixture.reconcile_until_idle();
+    let types: Vec<String> = true_conditions(&fixture).into_iter().map(|c| c.0).collect();
+    assert_eq!(types, ["SuccessCriteriaMet", "Complete"]);
+}
+
 /// Something that can happen between the reconciles of a job.
 #[derive(Clone, Debug)]
 enum JobTestEvent {

@@ -87,12 +87,12 @@ selecting_owners! {
 pub(crate) fn find_adopters<Owner: SelectingOwner, K: TypedKind>(
     change: &ObjectChange<'_, K>,
 ) -> Vec<ObjectName> {
-    let orphans = change.versions().map(K::meta).filter(|meta| pod::controller_of(meta).is_none());
-    let adopters = |meta: &ObjectMeta| {
-        let owners = Owner::cache(change.cluster).in_namespace(meta.namespace.as_deref().unwrap_or_default());
-        names_of(owners.filter(|owner| owner.selects(meta.labels.as_ref())))
-    };
-    orphans.flat_map(adopters).collect()
+    let meta = change.object.meta();
+    if pod::controller_of(meta).is_some() {
+        return Vec::new();
+    }
+    let owners = Owner::cache(change.cluster).in_namespace(meta.namespace.as_deref().unwrap_or_default());
+    names_of(owners.filter(|owner| owner.selects(meta.labels.as_ref())))
 }
 
 /// Increases the collision count in the status of an owner, because another object already has the name of its next
