@@ -13,6 +13,7 @@ use k8s_openapi::api::{
     apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus},
     core::v1::{Node, Pod, PodSpec},
 };
+use kube_core::ResourceExt;
 
 use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
@@ -29,6 +30,9 @@ use crate::workloads::shared::revision::{
 use node_placement::DaemonPlacement;
 
 const COMPONENT: &str = "daemonset-controller";
+/// Marks a revision whose rollout deletes the old pods of tainted nodes. The rollouts of earlier agents left those pods
+/// running, and an upgrade must not stop them.
+const TAINTED_NODES_ANNOTATION: &str = "bramble.io/covers-tainted-nodes";
 
 /// A daemon set with its nodes and pods.
 struct DaemonSetView<'a> {
@@ -36,6 +40,7 @@ struct DaemonSetView<'a> {
     spec: &'a DaemonSetSpec,
     /// The revision hash of the current template.
     revision_hash: &'a str,
+    covers_tainted_nodes: bool,
     nodes: BTreeMap<&'a str, DaemonNode<'a>>,
     /// Pods whose node does not exist.
     pods_without_node: Vec<&'a Pod>,
@@ -45,7 +50,8 @@ struct DaemonSetView<'a> {
 /// A node with its pods of the daemon set.
 struct DaemonNode<'a> {
     placement: DaemonPlacement,
-    /// The oldest first.
+    is_down: bool,
+    /// Bound pods come first, and among these the oldest.
     pods: Vec<&'a Pod>,
 }
 
@@ -68,17 +74,24 @@ impl DaemonSetView<'_> {
         self.nodes.values().filter(|node| node.placement == DaemonPlacement::MustRun).count()
     }
 
-    /// Returns maxSurge and maxUnavailable as numbers, based on the number of nodes that need a pod. They are
-    /// never both zero.
-    fn surge_and_unavailable(&self) -> (usize, usize) {
+    fn is_rolling_update(&self) -> bool {
+        self.spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref()) != Some("OnDelete")
+    }
+
+    fn allows_surge(&self) -> bool {
+        self.is_rolling_update() && self.surge_and_unavailable(1).0 > 0
+    }
+
+    /// Returns maxSurge and maxUnavailable as numbers. Both can be zero only if no node needs a pod.
+    fn surge_and_unavailable(&self, node_count: usize) -> (usize, usize) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref());
-        let total = count_to_i32(self.desired_pod_count());
+        let total = count_to_i32(node_count);
         let resolve = |value: Option<&_>| {
             usize::try_from(value.map_or(0, |value| scale_int_or_percent(value, total, true))).unwrap_or(0)
         };
         let surge = resolve(rolling.and_then(|r| r.max_surge.as_ref()));
         let unavailable = resolve(rolling.and_then(|r| r.max_unavailable.as_ref()));
-        if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
+        if surge == 0 && unavailable == 0 { (0, node_count.min(1)) } else { (surge, unavailable) }
     }
 }
 
@@ -110,11 +123,13 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
         selector: &spec.selector,
         collision_count: set.status.as_ref().and_then(|s| s.collision_count).unwrap_or(0),
         history_limit: spec.revision_history_limit,
+        counts_used_revisions: true,
+        mark_annotation: Some(TAINTED_NODES_ANNOTATION),
         hash_label: CONTROLLER_REVISION_HASH_LABEL,
     };
     let owner = owner_reference(set);
     let pods = cx.cluster.claimable_pods(namespace, &owner.uid);
-    let mut claims = ownership::claim_objects(pods, &spec.selector, &owner, pod::is_pod_active);
+    let mut claims = ownership::claim_objects(pods, &spec.selector, &owner, |_| true);
     claims.extend(revision_manager.adopt_revisions(cx.cluster));
     if !claims.is_empty() {
         return ReconcileOutcome::new(claims);
@@ -130,13 +145,10 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
         }
     }
     let Some(current) = history.current else { return ReconcileOutcome::default() };
-    let hash = revision::revision_label(&current.metadata).unwrap_or_default();
-    let view = build_daemon_set_view(set, spec, hash, cx);
+    let view = build_daemon_set_view(set, spec, current, cx);
     let mut outcome = ReconcileOutcome::default();
     let mut writes = manage::manage_daemon_pods(&view, cx, &mut outcome);
-    let is_rolling_update =
-        spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref()) != Some("OnDelete");
-    if writes.is_empty() && is_rolling_update {
+    if writes.is_empty() && view.is_rolling_update() {
         writes = rolling::next_update_writes(&view, cx);
     }
     if writes.is_empty() {
@@ -161,7 +173,7 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
 
 /// Returns the time until the next ready pod counts as available.
 fn time_until_next_available(view: &DaemonSetView<'_>, cx: &ReconcileContext<'_>) -> Option<Duration> {
-    let ready_pods = view.nodes.values().flat_map(|s| s.active_pods()).filter(|p| pod::is_pod_ready(p));
+    let ready_pods = view.nodes.values().flat_map(|s| &s.pods).filter(|p| pod::is_pod_ready(p));
     ready_pods
         .map(|p| ownership::time_until_available(p, view.min_ready, cx))
         .filter(|wait| !wait.is_zero())
@@ -171,7 +183,7 @@ fn time_until_next_available(view: &DaemonSetView<'_>, cx: &ReconcileContext<'_>
 fn build_daemon_set_view<'a>(
     set: &'a DaemonSet,
     spec: &'a DaemonSetSpec,
-    hash: &'a str,
+    current: &'a ControllerRevision,
     cx: &ReconcileContext<'a>,
 ) -> DaemonSetView<'a> {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
@@ -183,10 +195,16 @@ fn build_daemon_set_view<'a>(
     for node in cx.cluster.nodes.all() {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let placement = node_placement::place_on_node(template, &tolerations, node);
-        nodes.insert(name, DaemonNode { placement, pods: Vec::new() });
+        nodes.insert(
+            name,
+            DaemonNode { placement, is_down: node_placement::is_node_down(node), pods: Vec::new() },
+        );
     }
     let mut own_pods: Vec<&Pod> = cx.cluster.pods_of_controller(namespace, uid).collect();
-    own_pods.sort_by_key(|p| (&p.metadata.creation_timestamp, &p.metadata.name));
+    // A finalizer of a deleted pod that has ended must not delay its replacement.
+    own_pods.retain(|p| p.metadata.deletion_timestamp.is_none() || !pod::is_pod_finished(p));
+    own_pods
+        .sort_by_key(|p| (pod::assigned_node(p).is_none(), &p.metadata.creation_timestamp, &p.metadata.name));
     let mut pods_without_node = Vec::new();
     for p in own_pods {
         match node_placement::target_node(p).and_then(|name| nodes.get_mut(name)) {
@@ -197,7 +215,8 @@ fn build_daemon_set_view<'a>(
     DaemonSetView {
         set,
         spec,
-        revision_hash: hash,
+        revision_hash: revision::revision_label(&current.metadata).unwrap_or_default(),
+        covers_tainted_nodes: current.annotations().contains_key(TAINTED_NODES_ANNOTATION),
         nodes,
         pods_without_node,
         min_ready: duration_from_seconds(spec.min_ready_seconds),
@@ -216,12 +235,10 @@ fn sync_daemon_set_status(view: &DaemonSetView<'_>, cx: &ReconcileContext<'_>) -
         }
         current_count += 1;
         // During an update with surge there are two pods. The status then describes the older one.
-        let Some(p) = node.active_pods().next().or(node.pods.first().copied()) else { continue };
+        let Some(p) = node.pods.first() else { continue };
         updated_count += i32::from(view.is_updated(p));
-        if p.metadata.deletion_timestamp.is_none() {
-            ready_count += i32::from(pod::is_pod_ready(p));
-            available_count += i32::from(view.is_available(p, cx));
-        }
+        ready_count += i32::from(pod::is_pod_ready(p));
+        available_count += i32::from(view.is_available(p, cx));
     }
     let desired_count = count_to_i32(view.desired_pod_count());
     let status = DaemonSetStatus {

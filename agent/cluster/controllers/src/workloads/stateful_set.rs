@@ -7,7 +7,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec},
@@ -69,8 +69,16 @@ impl StatefulSetView<'_> {
         self.first_ordinal.saturating_add(i64::from(rolling_update.and_then(|r| r.partition).unwrap_or(0)))
     }
 
+    fn ordinals(&self) -> Range<i64> {
+        self.first_ordinal..self.first_ordinal.saturating_add(self.replica_count)
+    }
+
     fn includes_ordinal(&self, ordinal: i64) -> bool {
-        (self.first_ordinal..self.first_ordinal.saturating_add(self.replica_count)).contains(&ordinal)
+        self.ordinals().contains(&ordinal)
+    }
+
+    fn has_available_pod(&self, ordinal: i64, cx: &ReconcileContext<'_>) -> bool {
+        self.pods.get(&ordinal).is_some_and(|p| !is_terminating(p) && self.is_available(p, cx))
     }
 
     fn is_available(&self, p: &Pod, cx: &ReconcileContext<'_>) -> bool {
@@ -131,11 +139,13 @@ fn reconcile_stateful_set(namespace: &str, name: &str, cx: &mut ReconcileContext
         selector: &spec.selector,
         collision_count: set.status.as_ref().and_then(|s| s.collision_count).unwrap_or(0),
         history_limit: spec.revision_history_limit,
+        counts_used_revisions: false,
+        mark_annotation: None,
         hash_label: REVISION_HASH_LABEL,
     };
     let owner = owner_reference(set);
     let pods = cx.cluster.claimable_pods(namespace, &owner.uid);
-    let can_adopt = |p: &Pod| pod_ordinal(name, p).is_some() && pod::is_pod_active(p);
+    let can_adopt = |p: &Pod| pod_ordinal(name, p).is_some();
     let mut claims = ownership::claim_objects(pods, &spec.selector, &owner, can_adopt);
     claims.extend(revision_manager.adopt_revisions(cx.cluster));
     if !claims.is_empty() {

@@ -24,13 +24,16 @@ pub(super) fn manage_daemon_pods(
     outcome: &mut ReconcileOutcome,
 ) -> Vec<ApiWrite> {
     let (mut writes, mut nodes_without_pod) = (Vec::new(), Vec::new());
-    let (max_surge, _) = view.surge_and_unavailable();
+    let allows_surge = view.allows_surge();
+    let needs_replacement = |p: &&Pod| allows_surge && p.metadata.deletion_timestamp.is_some();
     for (node, daemon_node) in &view.nodes {
         match daemon_node.placement {
-            DaemonPlacement::MustRun if daemon_node.pods.is_empty() => nodes_without_pod.push(*node),
+            DaemonPlacement::MustRun if daemon_node.pods.iter().all(needs_replacement) => {
+                nodes_without_pod.push(*node)
+            }
             DaemonPlacement::MustRun | DaemonPlacement::MayStay => {
                 delete_failed_pods(view, node, daemon_node, cx, outcome, &mut writes);
-                let surplus_pods = if max_surge == 0 {
+                let surplus_pods = if !allows_surge {
                     // The oldest pod stays.
                     daemon_node.active_pods().skip(1).collect()
                 } else {

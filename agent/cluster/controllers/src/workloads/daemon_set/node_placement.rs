@@ -43,6 +43,11 @@ pub(super) fn place_on_node(template: &PodSpec, tolerations: &[Toleration], node
     }
 }
 
+pub(super) fn is_node_down(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| [NOT_READY_TAINT, UNREACHABLE_TAINT].contains(&taint.key.as_str()))
+}
+
 /// Returns the template's tolerations and those that all daemon pods get, so that they stay on nodes with
 /// problems.
 pub(super) fn daemon_tolerations(template: &PodSpec) -> Vec<Toleration> {
@@ -64,9 +69,9 @@ pub(super) fn daemon_tolerations(template: &PodSpec) -> Vec<Toleration> {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        if !tolerations.contains(&toleration) {
-            tolerations.push(toleration);
-        }
+        // The same toleration with `tolerationSeconds` would evict the pod.
+        tolerations.retain(|own| Toleration { toleration_seconds: None, ..own.clone() } != toleration);
+        tolerations.push(toleration);
     }
     tolerations
 }

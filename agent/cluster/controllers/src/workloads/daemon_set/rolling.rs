@@ -33,9 +33,16 @@ fn is_old_pod_available(view: &DaemonSetView<'_>, old: &Pod, cx: &ReconcileConte
         || (pod::is_pod_ready(old) && ready_for.is_some_and(|time| time >= view.min_ready))
 }
 
+/// A node that was tainted later loses its old pod in a rollout. A node that is down is left out, because its pod would
+/// use up maxUnavailable until the node returns.
+fn is_part_of_rollout(view: &DaemonSetView<'_>, node: &DaemonNode<'_>) -> bool {
+    node.placement == DaemonPlacement::MustRun
+        || (view.covers_tainted_nodes && !node.pods.is_empty() && !node.is_down)
+}
+
 /// Returns the writes of the next step of a rolling update.
 pub(super) fn next_update_writes(view: &DaemonSetView<'_>, cx: &mut ReconcileContext<'_>) -> Vec<ApiWrite> {
-    let (max_surge, max_unavailable) = view.surge_and_unavailable();
+    let (max_surge, max_unavailable) = view.surge_and_unavailable(view.desired_pod_count());
     if max_surge > 0 {
         replace_with_surge(view, max_surge, cx)
     } else {
@@ -51,7 +58,7 @@ fn replace_without_surge(
     cx: &ReconcileContext<'_>,
 ) -> Vec<ApiWrite> {
     let (mut unavailable_count, mut unavailable_old, mut candidates) = (0_usize, Vec::new(), Vec::new());
-    for daemon_node in view.nodes.values().filter(|node| node.placement == DaemonPlacement::MustRun) {
+    for daemon_node in view.nodes.values().filter(|node| is_part_of_rollout(view, node)) {
         match updated_and_old_pod(view, daemon_node) {
             Some((Some(new), None)) => unavailable_count += usize::from(!view.is_available(new, cx)),
             Some((None, Some(old))) if is_old_pod_available(view, old, cx) => candidates.push(old),
@@ -77,17 +84,30 @@ fn replace_with_surge(
 ) -> Vec<ApiWrite> {
     let (mut surge_count, mut nodes_to_update, mut candidates, mut replaced_pods) =
         (0_usize, Vec::new(), Vec::new(), Vec::new());
+    let (mut available_count, mut misscheduled_pods) = (0_usize, Vec::new());
     for (node, daemon_node) in
-        view.nodes.iter().filter(|(_, daemon_node)| daemon_node.placement == DaemonPlacement::MustRun)
+        view.nodes.iter().filter(|(_, daemon_node)| is_part_of_rollout(view, daemon_node))
     {
-        match updated_and_old_pod(view, daemon_node) {
-            Some((_, None)) => {}
-            Some((None, Some(old))) if is_old_pod_available(view, old, cx) => candidates.push(*node),
-            Some((None, Some(_))) => nodes_to_update.push(*node),
-            Some((Some(new), Some(old))) if view.is_available(new, cx) => replaced_pods.push(old),
-            Some((Some(_), Some(_))) | None => surge_count += 1,
+        let Some((new, old)) = updated_and_old_pod(view, daemon_node) else {
+            surge_count += 1;
+            continue;
+        };
+        let is_new_available = new.is_some_and(|new| view.is_available(new, cx));
+        let is_available = old.map_or(is_new_available, |old| is_old_pod_available(view, old, cx));
+        available_count += usize::from(is_available);
+        let Some(old) = old else { continue };
+        match (new, daemon_node.placement) {
+            (Some(_), _) if is_new_available => replaced_pods.push(old),
+            (Some(_), _) => surge_count += 1,
+            (None, DaemonPlacement::MustRun) if is_available => candidates.push(*node),
+            (None, DaemonPlacement::MustRun) => nodes_to_update.push(*node),
+            (None, _) if is_available => misscheduled_pods.push(old),
+            (None, _) => replaced_pods.push(old),
         }
     }
+    // These pods get no successor, so they are deleted only while enough other pods are available.
+    misscheduled_pods.truncate(available_count.saturating_sub(view.desired_pod_count()));
+    replaced_pods.extend(misscheduled_pods);
     candidates.truncate(max_surge.saturating_sub(surge_count));
     nodes_to_update.extend(candidates);
     let mut writes: Vec<ApiWrite> =

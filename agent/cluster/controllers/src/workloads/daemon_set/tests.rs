@@ -269,6 +269,87 @@ fn failed_daemon_pod_is_replaced_with_backoff() {
     assert_eq!(failure_events.count(), 3);
 }
 
+#[test]
+fn rollout_removes_the_pod_of_a_tainted_node_but_skips_a_node_that_is_down() {
+    for surge in [0, 1] {
+        let mut fixture =
+            fixture_with_daemon_set(&["down", "tainted", "up"], rolling_update_strategy(1 - surge, surge));
+        make_all_pods_ready(&mut fixture);
+        for (node, key) in [("down", api_client::taints::UNREACHABLE_TAINT), ("tainted", "k")] {
+            fixture.sim.edit::<Node>("", node, |n| {
+                n["spec"]["taints"] = json!([{"key": key, "effect": "NoSchedule"}])
+            });
+        }
+        set_image(&mut fixture, "2");
+        fixture.reconcile_until_idle();
+        make_all_pods_ready(&mut fixture);
+        assert_eq!(nodes_and_images(&fixture), string_pairs(&[("down", "1"), ("up", "2")]), "{surge}");
+    }
+}
+
+#[test]
+fn pod_that_an_earlier_agent_left_on_a_tainted_node_stays_until_the_next_rollout() {
+    let mut fixture = fixture_with_daemon_set(&["a"], json!({"type": "OnDelete"}));
+    fixture
+        .sim
+        .edit::<Node>("", "a", |n| n["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]));
+    set_image(&mut fixture, "2");
+    fixture.reconcile_until_idle();
+    for name in fixture.sim.all::<ControllerRevision>().into_iter().filter_map(|r| r.metadata.name) {
+        fixture
+            .sim
+            .edit::<ControllerRevision>("default", &name, |r| r["metadata"]["annotations"] = json!({}));
+    }
+    fixture
+        .sim
+        .edit::<DaemonSet>("default", "log", |v| v["spec"]["updateStrategy"] = rolling_update_strategy(1, 0));
+    for (image, pod_count) in [("2", 1), ("3", 0)] {
+        set_image(&mut fixture, image);
+        fixture.reconcile_until_idle();
+        assert_eq!(active_pods(&fixture).len(), pod_count);
+    }
+}
+
+#[test]
+fn daemon_pod_tolerates_a_lost_node_without_a_time_limit() {
+    let toleration = json!({"key": api_client::taints::UNREACHABLE_TAINT, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
+    let template = serde_json::from_value(json!({"containers": [], "tolerations": [toleration]})).unwrap();
+    assert!(
+        super::node_placement::daemon_tolerations(&template).iter().all(|t| t.toleration_seconds.is_none())
+    );
+}
+
+#[test]
+fn deleted_pod_is_replaced_when_it_has_ended_or_with_surge_at_once() {
+    for surge in [0, 1] {
+        let mut fixture = fixture_with_daemon_set(&["a"], rolling_update_strategy(1 - surge, surge));
+        make_all_pods_ready(&mut fixture);
+        let name = pod_name(&active_pods(&fixture)[0]);
+        fixture.sim.edit::<Pod>("default", &name, |p| {
+            p["spec"]["nodeName"] = json!("a");
+            p["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:30Z");
+        });
+        fixture.reconcile_until_idle();
+        assert_eq!(ownership::count_to_i32(active_pods(&fixture).len()), surge);
+        assert_eq!(daemon_set_status(&fixture).number_ready, 1);
+        fixture.end_pod(&name, "Succeeded");
+        fixture.reconcile_until_idle();
+        assert_eq!((active_pods(&fixture).len(), daemon_set_status(&fixture).number_ready), (1, 0));
+    }
+}
+
+#[test]
+fn revision_in_use_counts_towards_the_history_limit() {
+    let mut fixture = fixture_with_daemon_set(&["a"], json!({"type": "OnDelete"}));
+    for image in ["2", "3"] {
+        set_image(&mut fixture, image);
+        fixture.reconcile_until_idle();
+    }
+    let mut numbers: Vec<i64> = fixture.sim.all::<ControllerRevision>().iter().map(|r| r.revision).collect();
+    numbers.sort_unstable();
+    assert_eq!(numbers, [1, 3]);
+}
+
 #[derive(Clone, Debug)]
 enum DaemonSetTestEvent {
     Reconcile(usize),

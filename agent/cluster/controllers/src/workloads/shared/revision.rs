@@ -31,6 +31,10 @@ pub(crate) struct RevisionManager<'a, K> {
     pub(crate) selector: &'a LabelSelector,
     pub(crate) collision_count: i32,
     pub(crate) history_limit: Option<i32>,
+    /// Whether old revisions that pods still use count towards the limit, as they do for a DaemonSet.
+    pub(crate) counts_used_revisions: bool,
+    /// A revision gets this annotation when its rollout starts.
+    pub(crate) mark_annotation: Option<&'static str>,
     /// The label in which the revisions store their hash.
     pub(crate) hash_label: &'static str,
 }
@@ -132,17 +136,22 @@ impl<'a, K: TypedKind> RevisionManager<'a, K> {
                 if cluster.controller_revisions.get(namespace, name).is_some() {
                     return RevisionAction::NameCollision;
                 }
-                RevisionAction::Write(Box::new(ApiWrite::create(revision)))
+                RevisionAction::Write(Box::new(ApiWrite::create(self.with_mark(revision))))
             }
             // The template was changed back to an earlier one, whose revision becomes the newest.
             Some(r) if r.revision < newest => {
-                RevisionAction::Write(Box::new(ApiWrite::update(ControllerRevision {
-                    revision: newest + 1,
-                    ..r.clone()
-                })))
+                let revision = ControllerRevision { revision: newest + 1, ..r.clone() };
+                RevisionAction::Write(Box::new(ApiWrite::update(self.with_mark(revision))))
             }
             Some(_) => RevisionAction::UpToDate,
         }
+    }
+
+    fn with_mark(&self, mut revision: ControllerRevision) -> ControllerRevision {
+        if let Some(key) = self.mark_annotation {
+            revision.metadata.annotations.get_or_insert_default().insert(key.to_owned(), "true".to_owned());
+        }
+        revision
     }
 
     fn new_revision(&self, number: i64) -> ControllerRevision {
@@ -178,12 +187,16 @@ impl<'a, K: TypedKind> RevisionManager<'a, K> {
         let current_uid = history.current.and_then(|r| r.metadata.uid.as_deref());
         let is_current =
             |r: &ControllerRevision| current_uid.is_some() && r.metadata.uid.as_deref() == current_uid;
-        let old_revisions: Vec<_> =
-            history.revisions.iter().filter(|r| !is_current(r) && !is_used(r)).collect();
-        let limit = usize::try_from(self.history_limit.unwrap_or(10)).unwrap_or(0);
+        let old_revisions: Vec<_> = history
+            .revisions
+            .iter()
+            .filter(|r| !is_current(r) && (self.counts_used_revisions || !is_used(r)))
+            .collect();
+        let limit = usize::try_from(self.history_limit.unwrap_or(10)).unwrap_or(usize::MAX);
         let surplus_count = old_revisions.len().saturating_sub(limit);
         old_revisions
             .into_iter()
+            .filter(|r| !is_used(r))
             .take(surplus_count)
             .map(|r| ApiWrite::delete(TargetObject::from_object(*r)))
             .collect()

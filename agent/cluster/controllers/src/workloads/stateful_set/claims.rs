@@ -11,7 +11,9 @@ use serde_json::json;
 use super::{COMPONENT, StatefulSetView, is_terminating};
 use crate::cache::cluster_state::ClusterState;
 use crate::cache::kind::TypedKind;
+use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, TargetObject};
+use crate::pod;
 use crate::workloads::shared::ownership::owner_reference;
 
 pub(super) fn claim_name(
@@ -84,14 +86,35 @@ fn set_owner_reference(view: &StatefulSetView<'_>) -> OwnerReference {
     OwnerReference { block_owner_deletion: Some(true), ..owner_reference(view.set) }
 }
 
+/// Whether a claim still belongs to a pod that a scale-down has deleted. A new pod has to wait for the garbage collector,
+/// which would otherwise delete the claim that the pod uses.
+pub(super) fn has_stale_claim(view: &StatefulSetView<'_>, ordinal: i64, cluster: &ClusterState) -> bool {
+    let pod_name = format!("{}-{ordinal}", view.set_name());
+    deleted_with_set_and_pod(view).1
+        && claim_templates(view)
+            .iter()
+            .filter_map(|t| {
+                cluster.persistent_volume_claims.get(set_namespace(view), &claim_name(view, t, ordinal))
+            })
+            .flat_map(|claim| claim.metadata.owner_references.iter().flatten())
+            .any(|owner| owner.kind == "Pod" && owner.name == pod_name)
+}
+
 /// Updates the owners of all claims. This must happen before a pod is scaled down, so that its claims are
-/// deleted with it.
-pub(super) fn update_claim_owners(view: &StatefulSetView<'_>, cluster: &ClusterState) -> Vec<ApiWrite> {
+/// deleted with it. With OrderedReady, a claim gets a new owner only when its pod has its turn.
+pub(super) fn update_claim_owners(view: &StatefulSetView<'_>, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
+    let cluster = cx.cluster;
+    let awaited_ordinal =
+        view.ordinals().find(|ordinal| !view.has_available_pod(*ordinal, cx)).filter(|_| view.is_ordered());
     let writes = view.pods.iter().flat_map(|(ordinal, p)| {
+        let has_turn = awaited_ordinal.is_none_or(|awaited| {
+            (view.first_ordinal..awaited).contains(ordinal)
+                || (*ordinal == awaited && pod::pod_phase(p) == "Pending")
+        });
         claim_templates(view).iter().filter_map(move |t| {
             let claim =
                 cluster.persistent_volume_claims.get(set_namespace(view), &claim_name(view, t, *ordinal))?;
-            update_owners_of_claim(view, *ordinal, p, claim)
+            update_owners_of_claim(view, *ordinal, p, claim, has_turn)
         })
     });
     writes.collect()
@@ -102,6 +125,7 @@ fn update_owners_of_claim(
     ordinal: i64,
     p: &Pod,
     claim: &PersistentVolumeClaim,
+    has_turn: bool,
 ) -> Option<ApiWrite> {
     let (deleted_with_set, deleted_with_pod) = deleted_with_set_and_pod(view);
     let is_owned_by_pod = deleted_with_pod && !view.includes_ordinal(ordinal);
@@ -113,6 +137,11 @@ fn update_owners_of_claim(
     let is_managed = |o: &OwnerReference| {
         o.uid == set_uid || (o.kind == "Pod" && Some(o.name.as_str()) == p.metadata.name.as_deref())
     };
+    // An owner that would delete the claim against the policy is removed at once.
+    let is_allowed = |o: &OwnerReference| if o.uid == set_uid { deleted_with_set } else { is_owned_by_pod };
+    if !has_turn && old_owners.iter().filter(|o| is_managed(o)).all(is_allowed) {
+        return None;
+    }
     let mut owners: Vec<OwnerReference> = old_owners.iter().filter(|o| !is_managed(o)).cloned().collect();
     if owners.iter().any(|o| o.controller == Some(true)) {
         // The claim belongs to another controller, such as an operator, so the retention policy does not apply.

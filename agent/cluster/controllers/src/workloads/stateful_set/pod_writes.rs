@@ -2,6 +2,8 @@
 
 use api_client::ApiEvent;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
+use kube_core::ResourceExt;
+use serde_json::json;
 
 use super::{COMPONENT, POD_INDEX_LABEL, POD_NAME_LABEL, StatefulSetView, claims, is_terminating};
 use crate::cache::kind::TypedKind;
@@ -18,28 +20,23 @@ pub(super) fn next_pod_writes(
     budget: &mut PendingPodBudget,
     cx: &ReconcileContext<'_>,
 ) -> Vec<ApiWrite> {
-    let mut writes = claims::update_claim_owners(view, cx.cluster);
+    let mut writes = claims::update_claim_owners(view, cx);
     if !writes.is_empty() {
         return writes;
     }
-    let mut is_any_unavailable = false;
-    for ordinal in view.first_ordinal..view.first_ordinal.saturating_add(view.replica_count) {
+    for ordinal in view.ordinals() {
         // Only ordinals above the highest pod need budget. A lost pod is always replaced, because it may have been running.
         if view.pods.last_key_value().is_none_or(|(highest, _)| ordinal > *highest) && budget.take(1) == 0 {
             break;
         }
         writes.extend(process_replica(view, ordinal, cx));
-        let is_available =
-            view.pods.get(&ordinal).is_some_and(|p| !is_terminating(p) && view.is_available(p, cx));
-        is_any_unavailable |= !is_available;
-        if (view.is_ordered() && is_any_unavailable) || writes.len() >= BURST_REPLICAS {
+        if (view.is_ordered() && !view.has_available_pod(ordinal, cx)) || writes.len() >= BURST_REPLICAS {
             return writes;
         }
     }
     let surplus_pods = select_pods_to_scale_down(view, cx);
     writes.extend(surplus_pods.iter().map(|p| delete_stateful_pod(view, p)));
-    let is_scaling_down =
-        view.pods.iter().any(|(ordinal, p)| !view.includes_ordinal(*ordinal) && is_terminating(p));
+    let is_scaling_down = view.pods.keys().any(|ordinal| !view.includes_ordinal(*ordinal));
     if !writes.is_empty() || (view.is_ordered() && is_scaling_down) || !view.is_rolling_update() {
         return writes;
     }
@@ -49,6 +46,7 @@ pub(super) fn next_pod_writes(
 /// Creates a pod and its claims. If the pod has finished, deletes it first, as the new one needs its name.
 fn process_replica(view: &StatefulSetView<'_>, ordinal: i64, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
     match view.pods.get(&ordinal) {
+        None if claims::has_stale_claim(view, ordinal, cx.cluster) => Vec::new(),
         None => {
             let mut writes = claims::create_missing_claims(view, ordinal, cx.cluster);
             writes.push(create_stateful_pod(view, ordinal));
@@ -69,6 +67,16 @@ fn process_replica(view: &StatefulSetView<'_>, ordinal: i64, cx: &ReconcileConte
         Some(p) if pod::pod_phase(p) == "Pending" && !is_terminating(p) => {
             claims::create_missing_claims(view, ordinal, cx.cluster)
         }
+        // The Service of a single replica selects this label, which an adopted pod may lack.
+        Some(p) if !is_terminating(p) && p.labels().get(POD_NAME_LABEL) != p.metadata.name.as_ref() => {
+            let patch =
+                json!({"labels": {POD_NAME_LABEL: p.metadata.name, POD_INDEX_LABEL: ordinal.to_string()}});
+            vec![ApiWrite::patch_metadata(
+                TargetObject::from_object(*p),
+                p.metadata.resource_version.as_deref(),
+                patch,
+            )]
+        }
         Some(_) => Vec::new(),
     }
 }
@@ -82,7 +90,8 @@ fn select_pods_to_scale_down<'a>(view: &StatefulSetView<'a>, cx: &ReconcileConte
         return pods_out_of_range.filter(|p| !is_terminating(p)).take(BURST_REPLICAS).collect();
     }
     let surplus_pods: Vec<&Pod> = pods_out_of_range.collect();
-    let first_unavailable = surplus_pods.iter().rev().find(|p| !view.is_available(p, cx));
+    let first_unavailable =
+        surplus_pods.iter().rev().find(|p| is_terminating(p) || !view.is_available(p, cx));
     match surplus_pods.first() {
         Some(last) if is_terminating(last) => Vec::new(),
         // A pod that has finished, for example because it was evicted, does not become available again.
@@ -131,6 +140,7 @@ fn create_stateful_pod(view: &StatefulSetView<'_>, ordinal: i64) -> ApiWrite {
         (&view.spec.template, view.update_revision)
     };
     let mut p = ownership::pod_from_template(view.set, template, name.clone());
+    p.metadata.generate_name = Some(format!("{}-", view.set_name()));
     let labels = p.metadata.labels.get_or_insert_default();
     labels.insert(CONTROLLER_REVISION_HASH_LABEL.to_owned(), revision_name.to_owned());
     labels.insert(POD_NAME_LABEL.to_owned(), name.clone());

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::STATEFUL_SET_CONTROLLER;
+use crate::cache::kind::TypedKind;
 use crate::framework::write::{DeletionPropagation, TargetObject};
 use crate::pod;
 use crate::testing::ControllerFixture;
@@ -234,6 +235,62 @@ fn stateful_set_becomes_the_controller_of_a_claim_that_it_only_owns() {
     let claim = fixture.sim.get::<PersistentVolumeClaim>("default", "data-web-0").unwrap();
     let owners = claim.metadata.owner_references.unwrap();
     assert_eq!((owners.len(), owners[0].controller), (1, Some(true)));
+}
+
+#[test]
+fn stuck_stateful_set_releases_its_claims_but_does_not_adopt_them() {
+    let policy = "persistentVolumeClaimRetentionPolicy";
+    let mut fixture = fixture_with_stateful_set(json!({policy: {"whenDeleted": "Delete"}}));
+    let has_owner = |fixture: &ControllerFixture| {
+        fixture.sim.all::<PersistentVolumeClaim>()[0]
+            .metadata
+            .owner_references
+            .iter()
+            .any(|list| !list.is_empty())
+    };
+    fixture.set_pod_status("web-0", json!({"phase": "Running"}));
+    for when_deleted in ["Retain", "Delete"] {
+        edit_spec(&mut fixture, policy, json!({"whenDeleted": when_deleted}));
+        assert!(!has_owner(&fixture), "{when_deleted}");
+    }
+    make_pods_ready(&mut fixture, &["web-0"]);
+    assert!(has_owner(&fixture));
+}
+
+#[test]
+fn new_pod_waits_for_the_deletion_of_a_scaled_down_claim() {
+    let mut fixture =
+        fixture_with_stateful_set(json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}));
+    edit_spec(&mut fixture, "replicas", json!(0));
+    edit_spec(&mut fixture, "replicas", json!(1));
+    assert!(active_pods_with_image(&fixture).is_empty());
+    fixture.sim.remove(&(PersistentVolumeClaim::KIND, "default".into(), "data-web-0".into()));
+    fixture.reconcile_until_idle();
+    assert_eq!(active_pods_with_image(&fixture), ["web-0:1"]);
+}
+
+#[test]
+fn blocked_scale_down_holds_back_an_update() {
+    let mut fixture = fixture_with_stateful_set(json!({"replicas": 3}));
+    make_pods_ready(&mut fixture, &["web-0"]);
+    make_pods_ready(&mut fixture, &["web-1"]);
+    fixture.set_pod_status("web-1", json!({"phase": "Running"}));
+    edit_spec(&mut fixture, "replicas", json!(1));
+    set_image(&mut fixture, "2");
+    assert_eq!(active_pods_with_image(&fixture), ["web-0:1", "web-1:1", "web-2:1"]);
+}
+
+#[test]
+fn orphan_is_labeled_or_replaced() {
+    for phase in ["Running", "Failed"] {
+        let mut fixture = fixture_with_stateful_set(json!({"replicas": 0}));
+        fixture.sim.add::<Pod>(json!({"status": {"phase": phase},
+            "metadata": {"name": "web-0", "namespace": "default", "labels": {"app": "web"}}}));
+        edit_spec(&mut fixture, "replicas", json!(1));
+        let p = fixture.sim.get::<Pod>("default", "web-0").unwrap();
+        assert!(pod::is_pod_active(&p), "{phase}");
+        assert_eq!(p.metadata.labels.unwrap()[super::POD_NAME_LABEL], "web-0");
+    }
 }
 
 #[derive(Clone, Debug)]
