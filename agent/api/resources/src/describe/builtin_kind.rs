@@ -74,7 +74,7 @@ pub struct BuiltinKind {
     pub defaults: fn(&mut Value),
     /// Sets fields of a new object once, after mutating admission.
     pub prepare_for_create: fn(&mut Value),
-    /// Undoes the changes of an update that the kind ignores. It gets the new and the old object.
+    /// Undoes the changes of an update that the kind ignores, or records them. It gets the new and the old object.
     pub prepare_for_update: fn(&mut Value, &Value),
     /// The rules for valid objects and updates, in the order of the error messages.
     pub rules: &'static [FieldRule],

@@ -1,8 +1,10 @@
 //! CronJob: defaults, validation and table columns.
 
+use jiff::{Timestamp, tz::TimeZone};
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::cron::{CronSchedule, SCHEDULE_START_ANNOTATION};
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, boolean_column, container_fields_cell, integer_column,
@@ -39,6 +41,7 @@ pub const CRON_JOB: BuiltinKind = BuiltinKind {
         SELECTOR_COLUMN,
     ],
     defaults: set_cron_job_defaults,
+    prepare_for_update: |new, old| update_schedule_start(new, old, Timestamp::now()),
     rules: &[
         FieldRule::METADATA,
         // The name of a Job has at most 63 characters: the CronJob's name, and up to 11 that the controller
@@ -93,6 +96,44 @@ fn set_cron_job_defaults(object: &mut Value) {
     }
 }
 
+/// Keeps an edit of the schedule from starting a run. As upstream, the next other change of the CronJob makes up that run.
+/// The time is stored together with the edit, so that every later leader knows it.
+fn update_schedule_start(new: &mut Value, old: &Value, now: Timestamp) {
+    let old_start =
+        old["metadata"]["annotations"][SCHEDULE_START_ANNOTATION].as_str().and_then(time::parse_rfc3339);
+    // A manifest that is replaced without a change lacks the annotation and the defaults.
+    set_schedule_start(new, old_start);
+    set_cron_job_defaults(new);
+    let has_changed =
+        |pointers: &[&str]| pointers.iter().any(|field| new.pointer(field) != old.pointer(field));
+    let start = if has_changed(&["/spec/schedule", "/spec/timeZone"]) {
+        latest_missed_time(new, now).map(|_| now.as_second())
+    } else if has_changed(&["/spec", "/metadata/labels", "/metadata/annotations"]) {
+        old_start.and_then(|start| Some(start.min(latest_missed_time(new, now)?.as_second() - 1)))
+    } else {
+        None
+    };
+    set_schedule_start(new, start);
+}
+
+/// Changes nothing if `seconds` is `None`.
+fn set_schedule_start(object: &mut Value, seconds: Option<i64>) {
+    if let Some(seconds) = seconds
+        && let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut)
+        && let Some(annotations) = ensure_object(metadata, "annotations")
+    {
+        annotations.insert(SCHEDULE_START_ANNOTATION.to_owned(), time::format_rfc3339(seconds).into());
+    }
+}
+
+/// Returns the latest time of the schedule that has passed since the last run.
+fn latest_missed_time(object: &Value, now: Timestamp) -> Option<Timestamp> {
+    let time_at = |pointer: &str| str_at(object, pointer).parse::<Timestamp>().ok();
+    let last_run = time_at("/status/lastScheduleTime").or_else(|| time_at("/metadata/creationTimestamp"))?;
+    let zone = object["spec"]["timeZone"].as_str().map_or(Some(TimeZone::UTC), cron::find_time_zone)?;
+    CronSchedule::parse(str_at(object, "/spec/schedule")).ok()?.last(last_run, now, &zone)
+}
+
 fn validate_schedule(schedule: &str) -> Vec<String> {
     if schedule.contains("TZ") {
         return vec!["cannot use TZ or CRON_TZ in schedule, use timeZone field instead".to_owned()];
@@ -124,6 +165,26 @@ fn validate_time_zone(new: &Value, old: Option<&Value>, causes: &mut StatusCause
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn edited_schedule_applies_to_the_past_only_after_another_change() {
+        let manifest = |hour: u8, policy: &str| {
+            json!({"metadata": {}, "spec": {"schedule": format!("0 {hour} * * *"), "concurrencyPolicy": policy},
+                "status": {"lastScheduleTime": "2026-01-01T02:00:00Z"}})
+        };
+        let mut old = manifest(2, "Allow");
+        for (hour, policy, expected_start) in [
+            (13, "Allow", None),
+            (3, "Allow", Some("2026-01-01T12:00:00Z")),
+            (3, "Allow", Some("2026-01-01T12:00:00Z")),
+            (3, "Forbid", Some("2026-01-01T02:59:59Z")),
+        ] {
+            let mut new = manifest(hour, policy);
+            update_schedule_start(&mut new, &old, "2026-01-01T12:00:00Z".parse().unwrap());
+            assert_eq!(new["metadata"]["annotations"][SCHEDULE_START_ANNOTATION].as_str(), expected_start);
+            old = new;
+        }
+    }
 
     #[test]
     fn minimal_cron_job_is_valid_with_defaults() {

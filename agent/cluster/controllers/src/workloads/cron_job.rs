@@ -14,6 +14,7 @@ use k8s_openapi::{
     api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job},
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
+use kube_core::ResourceExt;
 use resources::cron::{self, CronSchedule};
 
 use crate::cache::kind::TypedKind;
@@ -31,6 +32,8 @@ const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-schedu
 const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(60);
 /// If the last scheduled time is further in the future than this, it was stored while the clock was wrong.
 const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(24);
+/// An edit of the schedule that is further in the future than this holds back no run.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 /// Without this limit, the jobs of a cron job whose pods never start would fill the memory of the leader within days.
 const MAX_ACTIVE_JOBS: usize = 100;
 
@@ -67,8 +70,14 @@ fn reconcile_cron_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>
         return ReconcileOutcome::default();
     }
     let jobs = find_jobs_of_cron_job(cron, cx);
-    let mut outcome = ReconcileOutcome::new(delete_old_jobs(cron, spec, &jobs));
+    let mut outcome = ReconcileOutcome::default();
     let mut status = observed_status(cron, &jobs);
+    // A success has to be stored before the history limit deletes its job.
+    if status.last_successful_time.as_ref()
+        != cron.status.as_ref().and_then(|s| s.last_successful_time.as_ref())
+    {
+        return ReconcileOutcome::new(sync_cron_job_status(cron, status, &jobs));
+    }
     let mut run_writes = Vec::new();
     if spec.suspend != Some(true) {
         match parse_schedule(spec) {
@@ -81,29 +90,38 @@ fn reconcile_cron_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>
             }
         }
     }
-    // Create the job before its time is stored in the status. The name prevents a second job for the same
-    // time.
-    outcome.writes.extend(run_writes);
-    if cron.status.as_ref() != Some(&status) {
-        outcome.writes.push(ApiWrite::update_status(CronJob { status: Some(status), ..cron.clone() }));
-        // The events are written after the status, so that the retry after a conflict does not record them twice.
-        outcome.writes.extend(missing_job_events(cron, &jobs));
+    let is_starting = run_writes.iter().any(|write| matches!(write, ApiWrite::Create { .. }));
+    let status_writes = sync_cron_job_status(cron, status, &jobs);
+    // Until the status has the time of a run, only the name of its job prevents a second start. So the status is written
+    // before the job is deleted, unless a newer run starts, which may need the job's quota.
+    if is_starting || status_writes.is_empty() {
+        outcome.writes = delete_old_jobs(cron, spec, &jobs);
     }
+    outcome.writes.extend(run_writes);
+    outcome.writes.extend(status_writes);
     outcome
 }
 
-/// Returns an event for each job in `status.active` that was deleted before it finished.
-fn missing_job_events(cron: &CronJob, jobs: &[&Job]) -> Vec<ApiWrite> {
-    let is_kept = |job: &Job| is_job_active(job) || job::has_job_succeeded(job).is_some();
-    let active_jobs = cron.status.iter().flat_map(|status| status.active.iter().flatten());
-    let missing_jobs =
-        active_jobs.filter(|active| !jobs.iter().any(|job| job.metadata.uid == active.uid && is_kept(job)));
-    missing_jobs
-        .map(|missing| {
-            let message = format!("Active job went missing: {}", missing.name.as_deref().unwrap_or_default());
-            ApiWrite::RecordEvent(ApiEvent::normal(COMPONENT, cron, "MissingJob", message))
-        })
-        .collect()
+/// Writes the status if it has changed. The events come last, so that the retry after a conflict does not record them twice.
+fn sync_cron_job_status(cron: &CronJob, status: CronJobStatus, jobs: &[&Job]) -> Vec<ApiWrite> {
+    if cron.status.as_ref() == Some(&status) {
+        return Vec::new();
+    }
+    let mut writes = vec![ApiWrite::update_status(CronJob { status: Some(status), ..cron.clone() })];
+    for active in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
+        let name = active.name.as_deref().unwrap_or_default();
+        let job = jobs.iter().copied().find(|job| job.metadata.uid == active.uid);
+        let (reason, message) = match job.and_then(job::has_job_succeeded) {
+            Some(has_succeeded) => {
+                let condition = if has_succeeded { "Complete" } else { "Failed" };
+                ("SawCompletedJob", format!("Saw completed job: {name}, condition: {condition}"))
+            }
+            None if job.is_some_and(|job| job.metadata.deletion_timestamp.is_none()) => continue,
+            None => ("MissingJob", format!("Active job went missing: {name}")),
+        };
+        writes.push(ApiWrite::RecordEvent(ApiEvent::normal(COMPONENT, cron, reason, message)));
+    }
+    writes
 }
 
 /// Returns the jobs of a cron job, the oldest first.
@@ -165,7 +183,13 @@ fn observed_status(cron: &CronJob, jobs: &[&Job]) -> CronJobStatus {
     }
 }
 
+/// Whether a job is a scheduled run in progress. The annotation also identifies a run that a former leader has created but
+/// not stored in the status.
 fn is_job_active(job: &Job) -> bool {
+    job.annotations().contains_key(SCHEDULED_TIMESTAMP_ANNOTATION) && is_job_running(job)
+}
+
+fn is_job_running(job: &Job) -> bool {
     job::has_job_succeeded(job).is_none() && job.metadata.deletion_timestamp.is_none()
 }
 
@@ -223,7 +247,8 @@ fn start_due_run(
     let pending_pods: usize = active_jobs.iter().map(|job| count_pending_pods(**job, cx.cluster)).sum();
     let mut writes = Vec::new();
     match spec.concurrency_policy.as_deref() {
-        Some("Forbid") if !active_jobs.is_empty() => {
+        // A manual run counts too, because it works on the same data.
+        Some("Forbid") if jobs.iter().any(|job| is_job_running(job)) => {
             let message =
                 "Not starting job because prior execution is running and concurrency policy is Forbid";
             let event = ApiEvent::normal(COMPONENT, cron, "JobAlreadyActive", message.to_owned());
@@ -274,7 +299,9 @@ fn latest_due_time(
             .checked_sub(SignedDuration::from_nanos(1))
             .ok()
     });
-    schedule.last(deadline.map_or(start, |d| d.max(start)), now, zone)
+    let due_time = schedule.last(deadline.map_or(start, |d| d.max(start)), now, zone)?;
+    let edit_time = cron::schedule_start(cron).filter(|time| time.duration_since(now) <= MAX_CLOCK_SKEW);
+    edit_time.is_none_or(|time| due_time > time).then_some(due_time)
 }
 
 fn create_job(

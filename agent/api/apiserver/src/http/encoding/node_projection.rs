@@ -69,7 +69,8 @@ const WORKLOAD_FIELDS: &[&str] = &[
 ];
 
 /// For status pages.
-const CRON_JOB_FIELDS: &[&str] = &["/spec/schedule", "/spec/timeZone", "/spec/suspend", "/status"];
+const CRON_JOB_FIELDS: &[&str] =
+    &["/metadata/annotations", "/spec/schedule", "/spec/timeZone", "/spec/suspend", "/status"];
 
 /// For status pages.
 const CLAIM_FIELDS: &[&str] =

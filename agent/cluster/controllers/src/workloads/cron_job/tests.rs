@@ -8,6 +8,7 @@ use super::{CRON_JOB_CONTROLLER, MAX_ACTIVE_JOBS};
 use crate::cache::kind::TypedKind;
 use crate::testing::ControllerFixture;
 use crate::workloads::job::JOB_CONTROLLER;
+use crate::workloads::shared::ownership::owner_reference;
 
 /// When a simulation begins, in minutes since the epoch: 2026-01-01T00:00:00Z.
 const START_MINUTE: i64 = 29_453_760;
@@ -115,9 +116,7 @@ fn only_latest_missed_run_is_started() {
         [(json!(null), vec![1000]), (json!(60), vec![]), (json!(180), vec![1000])]
     {
         let mut fixture = fixture_with_cron_job(json!({"startingDeadlineSeconds": deadline}));
-        fixture.now += Duration::from_secs(60 * 1002);
-        fixture.wall_time += Duration::from_secs(60 * 1002);
-        fixture.change_leader();
+        cut_power(&mut fixture, 1002);
         fixture.reconcile_until_idle();
         assert_eq!(run_minutes(&fixture), expected_minutes, "{deadline}");
     }
@@ -150,6 +149,64 @@ fn only_a_job_that_another_client_deletes_is_reported_as_missing() {
     advance_minutes(&mut fixture, 2);
     fixture.recorded_events.retain(|event| event.starts_with("MissingJob"));
     assert_eq!(fixture.recorded_events, [format!("MissingJob: Active job went missing: {name}")]);
+}
+
+fn cut_power(fixture: &mut ControllerFixture, minutes: u64) {
+    fixture.now += Duration::from_secs(60 * minutes);
+    fixture.wall_time += Duration::from_secs(60 * minutes);
+    fixture.change_leader();
+}
+
+#[test]
+fn edited_schedule_starts_no_run_but_a_power_cut_is_made_up() {
+    // The second edit was stored while the clock was wrong.
+    for (edit_time, expected_minutes) in
+        [("2026-01-01T00:30:00Z", vec![2, 63]), ("2036-01-01T00:30:00Z", vec![2, 3, 63])]
+    {
+        let mut fixture = fixture_with_cron_job(json!({"schedule": "2 * * * *"}));
+        advance_minutes(&mut fixture, 30);
+        fixture.sim.edit::<CronJob>("default", "tick", |cron| {
+            cron["spec"]["schedule"] = json!("3 * * * *");
+            cron["metadata"]["annotations"][resources::cron::SCHEDULE_START_ANNOTATION] = json!(edit_time);
+        });
+        for minutes in [0, 60] {
+            cut_power(&mut fixture, minutes);
+            advance_minutes(&mut fixture, 2);
+        }
+        assert_eq!(run_minutes(&fixture), expected_minutes);
+    }
+}
+
+#[test]
+fn manual_run_is_not_replaced_and_its_success_counts() {
+    for (policy, minutes) in [("Forbid", vec![0]), ("Replace", vec![0, 5])] {
+        let mut fixture = fixture_with_cron_job(json!({"concurrencyPolicy": policy}));
+        let owner = owner_reference(&fixture.sim.all::<CronJob>()[0]);
+        fixture.sim.add::<Job>(json!({"metadata": {
+            "name": format!("tick-{START_MINUTE}"), "namespace": "default", "ownerReferences": [owner]}}));
+        advance_minutes(&mut fixture, 6);
+        assert_eq!(run_minutes(&fixture), minutes, "{policy}");
+        assert_eq!(cron_job_status(&fixture).active.unwrap_or_default().len(), minutes.len() - 1);
+        finish_run(&mut fixture, 0, "Complete");
+        fixture.reconcile_until_idle();
+        assert_eq!(cron_job_status(&fixture).last_successful_time.unwrap().0, fixture.wall_time);
+        assert_eq!(run_minutes(&fixture), [0, 5]);
+    }
+}
+
+#[test]
+fn run_without_history_is_recorded_although_leaders_change_between_writes() {
+    let mut fixture = fixture_with_cron_job(json!({"successfulJobsHistoryLimit": 0}));
+    cut_power(&mut fixture, 6);
+    fixture.reconcile_next(1);
+    assert_eq!(cron_job_status(&fixture).last_schedule_time, None);
+    finish_run(&mut fixture, 5, "Complete");
+    for _ in 0..5 {
+        fixture.change_leader();
+        fixture.reconcile_next(2);
+    }
+    assert!(run_minutes(&fixture).is_empty());
+    assert!(cron_job_status(&fixture).last_successful_time.is_some());
 }
 
 #[test]
