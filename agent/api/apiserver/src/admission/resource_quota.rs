@@ -133,10 +133,10 @@ fn count_quota_usage(
     quota: &Value,
     namespace: &str,
 ) -> ResourceList {
-    let mut usage = ResourceList::new();
+    let (mut usage, now) = (ResourceList::new(), jiff::Timestamp::now());
     for object in storage.list_objects_of_kind(kind, namespace) {
         if quota::quota_covers(quota, &kind.group, &kind.plural, &object) {
-            quota::add_resources(&mut usage, &quota::quota_usage(&kind.group, &kind.plural, &object));
+            quota::add_resources(&mut usage, &quota::quota_usage_at(&kind.group, &kind.plural, &object, now));
         }
     }
     usage

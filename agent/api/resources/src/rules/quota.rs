@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
 use crate::values::quantity::ResourceQuantity;
+use crate::values::time::parse_rfc3339;
 
 /// Begins the refusal of an object that needs more than a ResourceQuota has left. Events carry only this text.
 pub const EXCEEDED_QUOTA_PREFIX: &str = "exceeded quota";
@@ -42,6 +43,22 @@ pub fn quota_usage(group: &str, plural: &str, object: &Value) -> ResourceList {
         _ => {}
     }
     used
+}
+
+/// Returns when a deleted pod stops using its quota, in seconds since the epoch. Otherwise a pod on a lost node would
+/// keep its replacement from being created.
+pub fn pod_release_time(pod: &Value) -> Option<i64> {
+    let grace_seconds = int_at(pod, "/metadata/deletionGracePeriodSeconds")?;
+    parse_rfc3339(str_at(pod, "/metadata/deletionTimestamp"))?.checked_add(grace_seconds)
+}
+
+/// Returns the [`quota_usage`] of a stored object. A pod counts as finished from its [`pod_release_time`].
+pub fn quota_usage_at(group: &str, plural: &str, object: &Value, now: jiff::Timestamp) -> ResourceList {
+    if (group, plural) == ("", "pods") && pod_release_time(object).is_some_and(|time| time <= now.as_second())
+    {
+        return [("count/pods".to_owned(), quantity_of_one())].into();
+    }
+    quota_usage(group, plural, object)
 }
 
 /// Adds each quantity of `increase` to `total`.
@@ -240,13 +257,16 @@ fn raise_to_minimum(total: &mut ResourceList, minimum: &ResourceList) {
 fn add_service_usage(service: &Value, used: &mut ResourceList) {
     add_quantity(used, "services", quantity_of_one());
     let kind = str_at(service, "/spec/type");
-    let ports = i64::try_from(array_at(service, "/spec/ports").len()).unwrap_or(i64::MAX);
     let allocates_node_ports =
         service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
     if kind == "LoadBalancer" {
         add_quantity(used, "services.loadbalancers", quantity_of_one());
     }
-    if kind == "NodePort" || (kind == "LoadBalancer" && allocates_node_ports) {
+    if ["NodePort", "LoadBalancer"].contains(&kind) {
+        let has_node_port =
+            |port: &&Value| allocates_node_ports || int_at(port, "/nodePort").unwrap_or(0) != 0;
+        let ports = array_at(service, "/spec/ports").iter().filter(has_node_port).count();
+        let ports = i64::try_from(ports).unwrap_or(i64::MAX);
         add_quantity(used, "services.nodeports", ResourceQuantity::from_value(ports));
     }
 }
@@ -339,6 +359,9 @@ mod tests {
             (quantity_text(&usage, "services.nodeports"), quantity_text(&usage, "services.loadbalancers")),
             ("2".into(), "1".into())
         );
+        let service = json!({"spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false,
+            "ports": [{}, {"nodePort": 30080}]}});
+        assert_eq!(quantity_text(&quota_usage("", "services", &service), "services.nodeports"), "1");
         let claim =
             json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}}});
         let usage = quota_usage("", "persistentvolumeclaims", &claim);

@@ -1,7 +1,7 @@
 //! The resource quota controller: reports the usage of quotas in their status. Admission control computes the
 //! usage itself.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use api_client::ApiClient;
 use futures::future::BoxFuture;
@@ -14,7 +14,6 @@ use resources::values::quantity::ResourceQuantity;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cache::cluster_state::ClusterState;
 use crate::cache::kind::{Kinds, Object, TypedKind};
 use crate::cache::metadata_index::MetadataEntry;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, WatchAll, names_of};
@@ -34,7 +33,9 @@ pub(crate) static RESOURCE_QUOTA_CONTROLLER: Controller = Controller {
 /// Returns the quotas whose usage a change may concern.
 fn quotas_of_object(change: &ObjectChange<'_, Object>) -> Vec<ObjectName> {
     let namespace = change.object.meta().namespace.as_deref();
-    match namespace.filter(|_| change.old.is_none_or(|old| may_change_usage(old, change.object))) {
+    match namespace
+        .filter(|_| change.other_version.is_none_or(|other| may_change_usage(other, change.object)))
+    {
         Some(namespace) => names_of(change.cluster.resource_quotas.in_namespace(namespace)),
         None => Vec::new(),
     }
@@ -45,7 +46,10 @@ fn quotas_of_object(change: &ObjectChange<'_, Object>) -> Vec<ObjectName> {
 fn may_change_usage(old: &Object, new: &Object) -> bool {
     match (old, new) {
         (Object::Pod(old), Object::Pod(new)) => {
-            crate::pod::is_pod_finished(old) != crate::pod::is_pod_finished(new) || old.spec != new.spec
+            crate::pod::is_pod_finished(old) != crate::pod::is_pod_finished(new)
+                || old.metadata.deletion_timestamp != new.metadata.deletion_timestamp
+                || old.metadata.deletion_grace_period_seconds != new.metadata.deletion_grace_period_seconds
+                || old.spec != new.spec
         }
         (Object::Service(old), Object::Service(new)) => old.spec != new.spec,
         (Object::PersistentVolumeClaim(old), Object::PersistentVolumeClaim(new)) => {
@@ -60,7 +64,8 @@ fn reconcile_quota(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
         return ReconcileOutcome::default();
     };
     let quota_json = to_json(resource_quota);
-    let usage = compute_usage(&quota_json, namespace, cx.cluster);
+    let mut outcome = ReconcileOutcome::default();
+    let usage = compute_usage(&quota_json, namespace, cx, &mut outcome);
     let counts_devices =
         quota::hard_limits(&quota_json).keys().any(|name| name.ends_with(DEVICE_CLASS_RESOURCE_SUFFIX));
     let write = if counts_devices {
@@ -68,7 +73,8 @@ fn reconcile_quota(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
     } else {
         update_quota_status(resource_quota, &usage)
     };
-    ReconcileOutcome::new(write.into_iter().collect())
+    outcome.writes.extend(write);
+    outcome
 }
 
 /// Returns the write that reports the usage of each limited resource, unless the status already has it.
@@ -122,15 +128,26 @@ impl ReconcileAction for CountDevices {
     }
 }
 
-fn compute_usage(quota: &Value, namespace: &str, cluster: &ClusterState) -> ResourceList {
+/// Also requests a reconcile for the time at which a deleted pod stops counting.
+fn compute_usage(
+    quota: &Value,
+    namespace: &str,
+    cx: &ReconcileContext<'_>,
+    outcome: &mut ReconcileOutcome,
+) -> ResourceList {
+    let cluster = cx.cluster;
     let mut usage = ResourceList::new();
     let mut add_usage = |group: &str, plural: &str, object: &Value| {
         if quota::quota_covers(quota, group, plural, object) {
-            quota::add_resources(&mut usage, &quota::quota_usage(group, plural, object));
+            quota::add_resources(&mut usage, &quota::quota_usage_at(group, plural, object, cx.wall_time));
         }
     };
-    for pod in cluster.pods.in_namespace(namespace) {
-        add_usage("", "pods", &to_json(pod));
+    for pod in cluster.pods.in_namespace(namespace).map(to_json) {
+        add_usage("", "pods", &pod);
+        let now = cx.wall_time.as_second();
+        if let Some(time) = quota::pod_release_time(&pod).filter(|time| *time > now) {
+            outcome.requeue_within(Duration::from_secs(time.abs_diff(now)));
+        }
     }
     for service in cluster.services.in_namespace(namespace) {
         add_usage("", "services", &to_json(service));
@@ -162,7 +179,7 @@ fn to_json(object: &impl Serialize) -> Value {
 mod tests {
     use super::*;
     use crate::framework::controller::ReconcileKey;
-    use crate::testing::{SimulatedApi, run_reconcile, test_config};
+    use crate::testing::{ControllerFixture, SimulatedApi, run_reconcile, test_config};
     use k8s_openapi::api::core::v1::{Pod, Service};
     use serde_json::json;
     use tokio::time::Instant;
@@ -174,6 +191,23 @@ mod tests {
             ApiWrite::UpdateStatus { object } => object.to_json().unwrap()["status"]["used"].clone(),
             write => panic!("{write:?}"),
         })
+    }
+
+    #[test]
+    fn pod_that_is_stuck_in_termination_frees_its_quota() {
+        let mut fixture = ControllerFixture::new(&[&RESOURCE_QUOTA_CONTROLLER]);
+        let metadata = json!({"name": "a", "namespace": "d"});
+        fixture.sim.add::<ResourceQuota>(json!({"metadata": metadata, "spec": {"hard": {"pods": "1"}}}));
+        fixture.sim.add::<Pod>(json!({"metadata": metadata, "spec": {"nodeName": "lost"}}));
+        fixture.reconcile_until_idle();
+        fixture.sim.edit::<Pod>("d", "a", |pod| {
+            pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:30Z");
+            pod["metadata"]["deletionGracePeriodSeconds"] = json!(30);
+        });
+        for (seconds, used) in [(59, "1"), (1, "0")] {
+            fixture.advance_time(Duration::from_secs(seconds));
+            assert_eq!(json!(fixture.sim.get::<ResourceQuota>("d", "a"))["status"]["used"]["pods"], used);
+        }
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub(crate) static ENDPOINT_SLICE_CONTROLLER: Controller = Controller {
     owns: &[],
     watches: &[
         &Watch(service_of_slice),
-        &Watch::<Endpoints>(|change| names_of(change.versions())),
+        &Watch::<Endpoints>(|change| names_of([change.object])),
         &Watch(services_of_pod),
         &Watch(api_service_of_node),
         &Watch(services_of_changed_zone),
@@ -60,11 +60,8 @@ pub(crate) static ENDPOINT_SLICE_CONTROLLER: Controller = Controller {
 };
 
 pub(crate) fn service_of_slice(change: &ObjectChange<'_, EndpointSlice>) -> Vec<ObjectName> {
-    let service = |slice: &EndpointSlice| {
-        let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
-        Some(ObjectName::new(namespace, service_name(slice)?))
-    };
-    change.versions().filter_map(service).collect()
+    let namespace = change.object.metadata.namespace.as_deref().unwrap_or_default();
+    Vec::from_iter(service_name(change.object).map(|name| ObjectName::new(namespace, name)))
 }
 
 /// Reconciles the slices of a service. They contain its pods, or the Endpoints that a user created for it.

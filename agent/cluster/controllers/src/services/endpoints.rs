@@ -125,7 +125,8 @@ pub(crate) fn find_backends(service: &Service, cx: &ReconcileContext<'_>) -> Vec
             .collect()
     };
     backends.sort_by(|a, b| a.ip.cmp(&b.ip));
-    backends.dedup_by(|a, b| a.ip == b.ip && a.ports == b.ports);
+    // Pods on the host network share an address. Each pod is listed, so that a terminating pod hides no ready pod.
+    backends.dedup();
     backends
 }
 
@@ -236,24 +237,18 @@ pub(crate) static ENDPOINTS_CONTROLLER: Controller = Controller {
 /// Returns the service of an Endpoints object. Skips objects that a user created without a service, so that
 /// they are not deleted.
 fn service_of_endpoints(change: &ObjectChange<'_, Endpoints>) -> Vec<ObjectName> {
-    let has_service = |endpoints: &Endpoints| {
-        let ObjectName { namespace, name } = ObjectName::from_metadata(&endpoints.metadata);
-        change.cluster.services.get(&namespace, &name).is_some()
-    };
-    names_of(change.versions().filter(|e| is_created_by_controller(e) || has_service(e)))
+    let key = ObjectName::from_metadata(&change.object.metadata);
+    let has_service = change.cluster.services.get(&key.namespace, &key.name).is_some();
+    Vec::from_iter((has_service || is_created_by_controller(change.object)).then_some(key))
 }
 
 /// Returns the services whose selectors match a pod.
 pub(crate) fn services_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    let services = |p: &Pod| {
-        let services =
-            change.cluster.services.in_namespace(p.metadata.namespace.as_deref().unwrap_or_default());
-        names_of(services.filter(|service| {
-            let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-            selector::contains_labels(selector, p.metadata.labels.as_ref())
-        }))
-    };
-    change.versions().flat_map(services).collect()
+    let namespace = change.object.metadata.namespace.as_deref().unwrap_or_default();
+    names_of(change.cluster.services.in_namespace(namespace).filter(|service| {
+        let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        selector::contains_labels(selector, change.object.metadata.labels.as_ref())
+    }))
 }
 
 /// Returns the service `kubernetes`: its endpoints are the nodes, because every node serves the API.
@@ -285,6 +280,8 @@ fn reconcile_endpoints(namespace: &str, name: &str, cx: &mut ReconcileContext<'_
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     if service.spec.as_ref().and_then(|s| s.cluster_ip.as_deref()) == Some("None") {
         labels.insert(HEADLESS_LABEL.to_owned(), String::new());
+    } else {
+        labels.remove(HEADLESS_LABEL);
     }
     labels.insert(MANAGED_BY_LABEL.to_owned(), "endpoint-controller".to_owned());
     let writes = match old_endpoints {

@@ -71,8 +71,8 @@ fn all_load_balancers<K>(change: &ObjectChange<'_, K>) -> Vec<ObjectName> {
 }
 
 fn load_balancers_of_namespace(change: &ObjectChange<'_, Namespace>) -> Vec<ObjectName> {
-    let has_settings = |namespace: &Namespace| namespace.metadata.name.as_deref() == Some(SETTINGS_NAMESPACE);
-    if change.versions().any(has_settings) { all_load_balancers(change) } else { Vec::new() }
+    let has_settings = change.object.metadata.name.as_deref() == Some(SETTINGS_NAMESPACE);
+    if has_settings { all_load_balancers(change) } else { Vec::new() }
 }
 
 fn address_settings(cx: &ReconcileContext<'_>) -> FloatingAddressSettings {
@@ -81,7 +81,7 @@ fn address_settings(cx: &ReconcileContext<'_>) -> FloatingAddressSettings {
 }
 
 fn load_balancers_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    if change.versions().any(has_host_ports) {
+    if has_host_ports(change.object) {
         all_load_balancers(change)
     } else {
         endpoints::services_of_pod(change)

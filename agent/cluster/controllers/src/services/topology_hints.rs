@@ -65,10 +65,8 @@ pub(crate) fn set_topology<'a>(
 
 /// Returns the services whose endpoints may have another zone or other hints after the change of a node.
 pub(crate) fn services_of_changed_zone(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
-    let new_node = (!change.is_deleted).then_some(change.object);
-    let old_node = if change.is_deleted { Some(change.object) } else { change.old };
-    let has_other_zone = old_node.and_then(node_zone) != new_node.and_then(node_zone);
-    let has_other_capacity = old_node.and_then(node_capacity) != new_node.and_then(node_capacity);
+    let has_other_zone = change.other_version.and_then(node_zone) != node_zone(change.object);
+    let has_other_capacity = change.other_version.and_then(node_capacity) != node_capacity(change.object);
     let is_affected =
         |service: &&Service| has_other_zone || (has_other_capacity && has_automatic_hints(service));
     names_of(change.cluster.services.all().filter(is_affected))

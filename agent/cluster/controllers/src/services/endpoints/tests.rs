@@ -306,3 +306,15 @@ fn slices_do_not_inherit_the_headless_label_of_a_service_with_a_cluster_ip() {
         "{labels:?}"
     );
 }
+
+#[test]
+fn unready_pod_does_not_hide_a_ready_pod_with_the_same_address() {
+    let mut sim = SimulatedApi::new();
+    sim.add::<Service>(service_with_spec(&json!({})));
+    add_pod(&mut sim, "a", "192.0.2.1", false, 8080);
+    add_pod(&mut sim, "b", "192.0.2.1", true, 8080);
+    reconcile_until_idle(&mut sim, "default", "web");
+    let (ready_addresses, _, slice_addresses) = endpoint_addresses(&sim, "web");
+    assert_eq!(ready_addresses, [("192.0.2.1".to_owned(), 8080)]);
+    assert_eq!(slice_addresses, [false, true].map(|is_ready| ("192.0.2.1".to_owned(), 8080, is_ready)));
+}
