@@ -362,8 +362,11 @@ mount_disk() {
   if [ -z "$DISK_SIZE" ]; then return; fi
   if device=$(findmnt -n -o SOURCE --mountpoint "$LAB/n$1/disk"); then
     if ! grep -qsvx 0 "/sys/fs/ext4/${device#/dev/}/errors_count"; then return; fi
-    # A card repairs its file system at the boot too. The exit code 1 means that errors were corrected.
     umount "$LAB/n$1/disk"
+    # A mount namespace of another cluster can keep the failed file system alive, which `mount` would reuse for the same file.
+    cp --sparse=always "$image" "$image.new"
+    mv "$image.new" "$image"
+    # A card repairs its file system at the boot too. The exit code 1 means that errors were corrected.
     e2fsck -fy "$image" >>"$LAB/n$1.log" 2>&1 || [ $? = 1 ]
   fi
   if [ ! -e "$image" ]; then
