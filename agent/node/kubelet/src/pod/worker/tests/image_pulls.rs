@@ -52,3 +52,19 @@ async fn replacement_of_a_pod_without_a_record_starts_while_the_registry_is_sile
     harness.wait_until_pod_ready().await;
     harness.api.wait_for_event("RegistryUnreachable").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn refusal_of_a_registry_also_counts_during_a_later_outage() {
+    let harness = KubeletHarness::new();
+    harness.runtime.lock_state().images.push(crate::testing::fake_image("img:latest"));
+    harness.create_pod(json!({"containers": [{"name": "c", "image": "img:latest"}]}));
+    harness.wait_until_pod_ready().await;
+    harness.runtime.lock_state().missing_images.insert("img:latest".into());
+    harness.runtime.exit_container(&harness.runtime.running_container_id("c").unwrap(), 1);
+    harness.api.wait_for_event("Failed").await;
+    harness.runtime.lock_state().stalled_images.insert("img:latest".into());
+    harness.runtime.lock_state().pull_users.clear();
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(harness.runtime.lock_state().pull_users.len(), 1);
+    assert_eq!(harness.runtime.running_container_id("c"), None);
+}
