@@ -9,9 +9,15 @@ from collections.abc import Callable
 from functools import partial
 
 from comparison.client import JSON, MERGE_PATCH, TIMEOUT_SECONDS, ApiClient, Response
-from comparison.controllers.objects import API_VERSIONS, COMPARED_KINDS, Json, api_path, field_at, name_of
+from comparison.controllers.objects import API_VERSIONS, COMPARED_KINDS, Json, api_path, condition_of, field_at, name_of
 
 MIN_TICK_SECONDS = 1
+
+
+def is_scheduling_retry(old: Json, new: Json) -> bool:
+    """The message of an unschedulable pod counts the nodes of all scenarios, so it never stops changing."""
+    before, after = (condition_of(pod, "PodScheduled") for pod in (old, new))
+    return before.get("status") == after.get("status") == "False" and before.get("message") != after.get("message")
 
 
 class NamespaceCache:
@@ -91,7 +97,8 @@ class Cluster:
 
     def store(self, kind: str, item: Json, is_deleted: bool) -> None:
         cache = self.caches[item["metadata"].get("namespace") or name_of(item).rpartition("-")[0]]
-        cache.last_change_tick = self.tick
+        if is_deleted or not is_scheduling_retry(cache.get(kind, name_of(item)), item):
+            cache.last_change_tick = self.tick
         if is_deleted:
             cache.objects.pop((kind, name_of(item)), None)
         else:

@@ -30,9 +30,9 @@ Facts = defaultdict[str, Counter[str]]
 
 # Which objects exist, where pods run, and how requests are answered.
 BEHAVIOUR = "behaviour"
-# Counts and conditions, which kubectl, Helm and Argo CD read.
+# Counts, conditions and finalizers, which kubectl, Helm and Argo CD read.
 STATUS = "status"
-# The keys of labels and annotations, finalizers, messages, and empty lists. Details are listed, but do not count.
+# The keys of labels and annotations, messages, and empty lists. Details are listed, but do not count.
 DETAIL = "detail"
 
 RANDOM_SUFFIX = re.compile(r"-\w{5}$")
@@ -127,8 +127,9 @@ class FactReader:
         if kind == "Node":
             yield from condition_facts(item)
             return
-        for section in ("labels", "annotations", "finalizers"):
+        for section in ("labels", "annotations"):
             yield from ((DETAIL, f"{section} {key}", "set") for key in field_at(item, f"metadata.{section}", ()))
+        yield from ((STATUS, "finalizers", name) for name in field_at(item, "metadata.finalizers", ()))
         if kind != "Pod":
             yield from condition_facts(item)
             yield from self.status_facts(item)

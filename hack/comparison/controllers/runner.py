@@ -23,8 +23,7 @@ class ScenarioRun:
         self.family = FAMILIES[self.family_name]
         self.sides = [ScenarioNamespace(plane, f"{name}-{attempt}") for plane in planes]
         self.threads = ThreadPoolExecutor(len(planes))
-        # The name of the scenario, then a line for each step so far.
-        self.history = name
+        self.past_steps: list[str] = []
         # The steps, upstream's state after them, and the differences.
         self.log: list[str] = []
         self.excuses: list[IntendedDifference | None] = []
@@ -58,17 +57,19 @@ class ScenarioRun:
                 return f"{error} at {side.cluster.url}"
             return str(answers)
 
-        self.history += "".join(f"\n{step.description}" for step in steps)
+        self.past_steps += [step.description for step in steps]
         self.log += [step.description for step in steps]
         bramble_answers, upstream_answers = self.threads.map(run_steps, self.sides)
         differences = self.settle()
         if bramble_answers != upstream_answers:
             differences.append(Difference(f"{BEHAVIOUR} answers", bramble_answers, upstream_answers))
-        self.log.append(f"  upstream answers {upstream_answers}")
-        for name, values in self.sides[1].facts.read().items():
-            if name.endswith(" state"):
-                self.log.append(f"  upstream has {name.split()[1]}: {' | '.join(sorted(values.elements()))}")
-        return self.judge(differences)
+        state = [
+            f"upstream has {name.split()[1]}: {' | '.join(sorted(values.elements()))}"
+            for name, values in self.sides[1].facts.read().items()
+            if name.endswith(" state")
+        ]
+        self.log += [f"  {line}" for line in (f"upstream answers {upstream_answers}", *state)]
+        return self.judge("\n".join([self.name, *state, *self.past_steps]), differences)
 
     def find_differences(self) -> list[Difference]:
         return compare_facts(self.sides[0].facts.read(), self.sides[1].facts.read())
@@ -92,13 +93,13 @@ class ScenarioRun:
         ticks = [str(side.quiet_ticks()) for side in self.sides]
         return [*differences, Difference(f"{BEHAVIOUR} keeps changing, ticks since the last change", *ticks)]
 
-    def judge(self, differences: list[Difference]) -> bool:
+    def judge(self, situation: str, differences: list[Difference]) -> bool:
         """Records the differences after a stage. Returns whether the scenario can continue."""
         self.differences = [item for item in differences if not item.place.startswith(DETAIL)]
         if not self.differences:
             self.details.update(summarize_detail(item) for item in differences)
         can_continue = True
-        for item, excuse in zip(self.differences, find_excuses(self.intended, self.history, self.differences), strict=True):
+        for item, excuse in zip(self.differences, find_excuses(self.intended, situation, self.differences), strict=True):
             self.excuses.append(excuse)
             self.log.append(f"  {'excused' if excuse else 'DIFFERS'} {item}")
             if excuse.ends_scenario if excuse else item.place.startswith(BEHAVIOUR):

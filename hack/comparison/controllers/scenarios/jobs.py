@@ -1,5 +1,6 @@
 """Jobs and CronJobs."""
 
+import itertools
 import time
 
 from comparison.controllers import steps
@@ -44,9 +45,11 @@ def job(dice: Dice, _namespace: str) -> Stages:
     resize = steps.set_spec("Job", parallelism=4 if "completionMode" in spec else dice.randrange(4))
     suspension = steps.set_spec("Job", suspend=True)
     changes = [dice.change_pod(*failures), dice.change_pod(*failures), *(dice.change_pod("exit 0") for _ in range(3))]
-    changes.append(dice.pick(suspension, resize, steps.set_spec("Job", activeDeadlineSeconds=1)))
+    dice.shuffle(changes)
+    # A later edit would usually meet a finished Job.
+    changes.insert(dice.randrange(3), dice.pick(suspension, resize, steps.set_spec("Job", activeDeadlineSeconds=1)))
     is_suspended = "suspend" in spec
-    for step in dice.sample(changes, len(changes)):
+    for step in changes:
         if is_suspended:
             yield [steps.set_spec("Job", suspend=False)]
         is_suspended = step is suspension
@@ -71,9 +74,10 @@ def random_schedule(dice: Dice) -> str:
 def schedule(dice: Dice, _namespace: str) -> Stages:
     """The last run is set far back, so the name of the new Job tells which time the controller finds due."""
     template = {"spec": {"parallelism": 0, "template": pod_template(restartPolicy="Never")}}
-    for name in "abcdefgh":
+    for previous, name in itertools.pairwise("abcdefghi"):
         spec = {"schedule": random_schedule(dice), **dice.some(0.7, timeZone=dice.choice(TIME_ZONES))}
         yield [
+            steps.delete("CronJob", previous),
             steps.create("CronJob", name, {"spec": {**spec, "suspend": True, "jobTemplate": template}}),
             set_last_run(name, days_ago=700),
             steps.patch("CronJob", name, {"spec": {"suspend": False}}),
