@@ -117,10 +117,12 @@ fn device_is_off(drill: &mut DrillRun<'_>) {
     drill.repair_risk();
 }
 
+/// The namespace `default` would not do, because pods inherit it from the search path of their node.
 fn name_of_other_namespace(drill: &mut DrillRun<'_>) {
-    start_client(drill, "wget -qO- $HOST:443", "kubernetes", "");
-    expect_text(drill, ProblemKind::LookupsFail, "such as kubernetes.default");
-    drill.can_correct("Deployment", "client", "kubectl set env deployment/client HOST=kubernetes.default");
+    drill.run("kubectl create namespace data; kubectl -n data run db --image busybox --port 80 --expose -- httpd -f -h /etc");
+    start_client(drill, "wget -qO- $HOST/hosts", "db", "");
+    expect_text(drill, ProblemKind::LookupsFail, "such as db.data");
+    drill.can_correct("Deployment", "client", "kubectl set env deployment/client HOST=db.data");
     drill.repair_risk();
 }
 

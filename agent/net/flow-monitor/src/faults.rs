@@ -141,12 +141,13 @@ pub(crate) fn describe_clients(
     let (fact, steps) = explain_port(port, attempt, topology);
     let remedy = steps.advise("If these clients are meant to be refused, mute this problem");
     let (traffic, number) = (name_traffic(attempt), port.address.port());
+    let place = if port.owner.is_node() { String::new() } else { format!(" on {node}") };
     // The datagrams of other clients may arrive unseen.
     let severity =
         if attempt.kind == AttemptKind::Connection { ProblemSeverity::Down } else { ProblemSeverity::AtRisk };
     new_fault(ProblemKind::ConnectionsFail, &port.owner, remedy)
         .with_explanation(format!(
-            "The {traffic} of clients to port {number} of the {kind} {name} keep failing on {node}. {fact}"
+            "The {traffic} of clients to port {number} of the {kind} {name} keep failing{place}. {fact}"
         ))
         .with_severity(severity)
         .with_detail(format!("the last client was {}", attempt.client))
