@@ -84,7 +84,11 @@ fn process_deleting_owner(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> V
     if entry.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER)
         && !dependents().any(|d| blocks_owner_deletion(d, &entry.uid))
     {
-        return vec![ApiWrite::remove_finalizer(entry, FOREGROUND_FINALIZER)];
+        // Dependents that do not block the owner go first, because they would stay for as long as another finalizer keeps
+        // the owner. If their deletion is refused, the owner does not wait.
+        let remaining_dependents = dependents().filter(|d| !d.deleting && cx.last_failure.is_none());
+        let writes = remaining_dependents.flat_map(|d| process_dependent(d, cx));
+        return writes.chain([ApiWrite::remove_finalizer(entry, FOREGROUND_FINALIZER)]).collect();
     }
     Vec::new()
 }
@@ -123,6 +127,7 @@ fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<Ap
     let blocks_owner = owners.iter().any(|(o, r)| {
         matches!(o, OwnerState::WaitingForDependents(_)) && r.block_owner_deletion == Some(true)
     });
+    let has_waiting_owner = owners.iter().any(|(o, _)| matches!(o, OwnerState::WaitingForDependents(_)));
     let has_dependents = cx.cluster.metadata.dependents(&entry.uid).next().is_some();
     let is_waiting = |d: &MetadataEntry| d.deleting && d.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER);
     if blocks_owner && cx.cluster.metadata.dependents(&entry.uid).any(is_waiting) {
@@ -132,7 +137,9 @@ fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<Ap
     }
     let propagation = if entry.finalizers.iter().any(|f| f == ORPHAN_FINALIZER) {
         DeletionPropagation::Orphan
-    } else if entry.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER) || (blocks_owner && has_dependents) {
+    } else if entry.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER)
+        || (has_waiting_owner && has_dependents)
+    {
         DeletionPropagation::Foreground
     } else {
         DeletionPropagation::Background

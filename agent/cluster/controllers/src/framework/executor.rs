@@ -1,7 +1,7 @@
 //! Executes the writes of a reconcile through the API.
 
 use api_client::{ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi, convert_json};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use kube_core::{
     ApiResource, DynamicObject, PartialObjectMeta, Resource,
     params::{DeleteParams, ListParams, Patch, Preconditions, PropagationPolicy},
@@ -17,6 +17,8 @@ use crate::framework::write_error::ApiWriteError;
 
 /// Maximum number of creates and deletes that run at the same time for one reconcile key.
 const MAX_CONCURRENT_WRITES: usize = 16;
+/// Maximum number of kinds that are searched for dependents at the same time.
+const MAX_CONCURRENT_LISTS: usize = 4;
 /// Maximum number of objects in the response to one list request.
 const LIST_PAGE_SIZE: u32 = 200;
 
@@ -266,24 +268,32 @@ impl WriteExecutor {
 
     /// Lists all kinds that can have this owner. The API has no index of owners.
     async fn require_no_dependents(&self, owner: &TargetObject) -> Result<(), ApiWriteError> {
-        let can_depend = |kind: &KindId| {
-            owner.namespace.is_empty() || self.kinds.get(*kind).is_some_and(|info| info.namespaced)
-        };
+        let kinds = stream::iter(0..self.kinds.len()).map(Ok);
+        kinds
+            .try_for_each_concurrent(MAX_CONCURRENT_LISTS, |id| {
+                self.require_no_dependents_of_kind(owner, KindId(id))
+            })
+            .await
+    }
+
+    async fn require_no_dependents_of_kind(
+        &self,
+        owner: &TargetObject,
+        kind: KindId,
+    ) -> Result<(), ApiWriteError> {
+        if !owner.namespace.is_empty() && self.kinds.get(kind).is_none_or(|info| !info.namespaced) {
+            return Ok(());
+        }
         let is_dependent = |object: &mut PartialObjectMeta<DynamicObject>| {
             object.metadata.owner_references.iter().flatten().any(|reference| reference.uid == owner.uid)
         };
-        for kind in (0..self.kinds.len()).map(KindId).filter(can_depend) {
-            let api: MetadataApi = self.typed_api(kind, &owner.namespace)?;
-            match any_object(&api, is_dependent).await {
-                Ok(true) => {
-                    return Err(ApiWriteError::OutdatedCache(format!("a dependent of {}", owner.name)));
-                }
-                // The API answers 404 for a kind that it no longer serves.
-                Err(error) if error.status_code() != Some(404) => return Err(ApiWriteError::Api(error)),
-                _ => {}
-            }
+        let api: MetadataApi = self.typed_api(kind, &owner.namespace)?;
+        match any_object(&api, is_dependent).await {
+            Ok(true) => Err(ApiWriteError::OutdatedCache(format!("a dependent of {}", owner.name))),
+            // The API answers 404 for a kind that it no longer serves.
+            Err(error) if error.status_code() != Some(404) => Err(ApiWriteError::Api(error)),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     fn resource_api(

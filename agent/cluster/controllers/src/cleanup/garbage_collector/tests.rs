@@ -274,3 +274,16 @@ fn dependent_is_collected_if_only_the_successors_of_its_owners_are_seen() {
     fixture.reconcile_until_idle();
     assert_eq!(object_names(&fixture.sim), ["a", "b"]);
 }
+
+#[test]
+fn foreground_deletion_reaches_dependents_that_do_not_block_their_owner() {
+    let mut fixture = ControllerFixture::new(&[&GARBAGE_COLLECTOR]);
+    fixture.sim = deployment_with_dependents();
+    fixture.sim.edit::<Deployment>("d", "web", |owner| owner["metadata"]["finalizers"] = json!(["test"]));
+    fixture.sim.edit::<ReplicaSet>("d", "web-1", |set| {
+        set["metadata"]["ownerReferences"][0]["blockOwnerDeletion"] = json!(false);
+    });
+    delete_deployment(&mut fixture.sim, DeletionPropagation::Foreground);
+    fixture.reconcile_until_idle();
+    assert_eq!(object_names(&fixture.sim), ["web"]);
+}
