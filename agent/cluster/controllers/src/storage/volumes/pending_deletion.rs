@@ -75,18 +75,21 @@ pub(super) fn reconcile_deleted_claim(
     let age = Duration::try_from(cx.wall_time.duration_since(deleted_at.0)).unwrap_or_default();
     let old_state = claim.annotations().get(CLAIM_DELETION_ANNOTATION).map(String::as_str);
     let claim_use = find_claim_use(claim, volume, cx);
+    let has_undeleted_pod =
+        protecting_pods(claim, cx.cluster).any(|p| p.metadata.deletion_timestamp.is_none());
     let state = match (claim_use, old_state) {
         (ClaimUse::Running, None) if age < FORGOTTEN_AFTER => None,
         (ClaimUse::Running, _) => Some(WAITING),
-        (ClaimUse::StoppedByUser | ClaimUse::Unused, None) => None,
+        // Finished pods can stay for weeks. They would block the claim's name, and their removal would erase the data by surprise.
+        (ClaimUse::StoppedByUser | ClaimUse::Unused, None) => {
+            (has_undeleted_pod && age >= FORGOTTEN_AFTER).then_some(CONFIRMED)
+        }
         // A cancelled move leaves a pod that only looks as if a user had deleted it. The state is then not `WAITING`.
         (ClaimUse::StoppedByUser, Some(WAITING)) | (_, Some(CONFIRMED)) => Some(CONFIRMED),
         _ if is_volume_kept => Some(CONFIRMED),
         _ => Some(CLAIM_DELETION_POSTPONED),
     };
-    let is_in_use = claim_use == ClaimUse::Running
-        || (state.is_none()
-            && protecting_pods(claim, cx.cluster).any(|p| p.metadata.deletion_timestamp.is_none()));
+    let is_in_use = claim_use == ClaimUse::Running || (state.is_none() && has_undeleted_pod);
     let is_pending = is_in_use || state == Some(CLAIM_DELETION_POSTPONED);
     let mut outcome = ReconcileOutcome::default();
     if state != old_state {
@@ -94,7 +97,7 @@ pub(super) fn reconcile_deleted_claim(
         outcome.writes.push(patch_unless_changed(claim, metadata, json!({})));
     } else if !is_pending {
         outcome.writes = unprotect_claim(claim, cx.cluster);
-    } else if state.is_none() && claim_use == ClaimUse::Running {
+    } else if state.is_none() {
         outcome.requeue_within(FORGOTTEN_AFTER.saturating_sub(age));
     }
     outcome.fault = volume
@@ -160,7 +163,13 @@ fn describe_pending_deletion(
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
     let fault = ObjectFault::new(ProblemKind::DeletionPending, "PersistentVolumeClaim", &namespace, &name);
     let (reason, completion) = if is_in_use {
-        ("a pod still uses it", "only delete the pods".to_owned())
+        let has_only_finished_pods = protecting_pods(claim, cx.cluster).all(pod::is_pod_finished);
+        let reason = if has_only_finished_pods {
+            "a finished pod keeps it for ten minutes"
+        } else {
+            "a pod still uses it"
+        };
+        (reason, "only delete the pods".to_owned())
     } else {
         let annotate = fault.kubectl_command("annotate", "pvc");
         (
@@ -283,6 +292,16 @@ mod tests {
         let sim = &mut cluster_with_deleted_claim(LONG_AGO);
         sim.edit::<Node>("", "n1", |node| node["status"] = json!({}));
         assert_eq!(end_pod(sim, "p", delete), "Bound");
+    }
+
+    #[test]
+    fn finished_pod_keeps_a_claim_only_while_the_deletion_is_recent() {
+        let sim = &mut cluster_with_deleted_claim(JUST_NOW);
+        assert_eq!(end_pod(sim, "p", |_| {}), "Bound");
+        sim.edit::<PersistentVolumeClaim>("d", "data", |claim| {
+            claim["metadata"]["deletionTimestamp"] = json!(LONG_AGO)
+        });
+        assert_eq!(settled_phase(sim), "Released");
     }
 
     #[test]

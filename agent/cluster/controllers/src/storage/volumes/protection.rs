@@ -82,7 +82,7 @@ fn protects_claim(p: &Pod, claim: &PersistentVolumeClaim) -> bool {
         p.metadata.deletion_timestamp.is_some()
             && (pod::is_pod_finished(p) || p.metadata.deletion_grace_period_seconds == Some(0))
     } else {
-        // A deletion with the annotation needs the user's confirmation, which evicted pods must not override.
+        // Once the claim has the annotation, its value decides whether the deletion continues.
         pod::is_pod_finished(p) && claim.annotations().contains_key(CLAIM_DELETION_ANNOTATION)
     };
     !has_released_claim
