@@ -87,6 +87,8 @@ fn failed_update(drill: &mut DrillRun<'_>) {
 }
 
 fn rolled_back_update(drill: &mut DrillRun<'_>) {
+    // The command reads the boot slots.
+    drill.skips("--status");
     repeat_update(drill, "rolledBack");
 }
 

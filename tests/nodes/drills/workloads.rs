@@ -20,6 +20,7 @@ drills! {
         stalled_rollout => [PodsFail],
         paused_rollout => [Suspended],
         stuck_stateful_set => [PodsFail],
+        held_back_stateful_set => [Suspended],
         failed_nightly_run => [PodsFail],
         hanging_run => [PodsFail],
         suspended_cron_job => [Suspended],
@@ -137,6 +138,20 @@ fn stuck_stateful_set(drill: &mut DrillRun<'_>) {
     );
     drill.can_correct("StatefulSet", "app", "kubectl set image statefulset/app main=busybox");
     drill.repair();
+}
+
+fn held_back_stateful_set(drill: &mut DrillRun<'_>) {
+    let pod = probed_pod_spec(drill, "[ -z \"$NEW\" ] || touch /result/done; exec sleep 9999", "Always");
+    let labels = json!({"app": "app"});
+    let spec = json!({"selector": {"matchLabels": labels}, "updateStrategy": {"type": "OnDelete"},
+        "template": {"metadata": {"labels": labels}, "spec": pod}});
+    let set =
+        json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "app"}, "spec": spec});
+    drill.apply(&set.to_string());
+    drill.run("kubectl wait --for=create pod/app-0 --timeout=180s; kubectl set env statefulset/app NEW=1");
+    let correction = r#"kubectl patch statefulset app -p '{"spec": {"updateStrategy": null}}'"#;
+    drill.can_correct("StatefulSet", "app", correction);
+    drill.repair_risk();
 }
 
 /// Creates a CronJob whose runs execute `failure` until the owner corrects it. Returns after its first run has begun.

@@ -15,6 +15,8 @@ use super::verdict::{are_expected_messages, is_resolved_early, names_namespace};
 
 /// The owner gives a step this long to end its problem, and then takes the next step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(75);
+/// A restart causes short problems, such as a missing leader. The owner leaves an unexpected problem alone for this time.
+const SETTLING_TIME: Duration = Duration::from_secs(20);
 /// On the cluster's clock. It is longer than any delay between the absence of a problem and the message about its end.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
 
@@ -340,6 +342,7 @@ impl<'a> DrillRun<'a> {
                 .is_ok()
         });
         let mut step_times = BTreeMap::<String, Instant>::new();
+        let mut listing_times = BTreeMap::<String, Instant>::new();
         let mut is_repaired = false;
         // Each step gets a wait with a deadline of its own.
         while !is_repaired {
@@ -350,7 +353,13 @@ impl<'a> DrillRun<'a> {
                     is_repaired = drill.is_working() && problems.is_empty();
                     let is_hasty = drill.owner.random_order.is_some();
                     let mut due_problems = problems.to_vec();
-                    due_problems.retain(|problem| !problem.is_unconfirmed);
+                    listing_times.retain(|id, _| problems.iter().any(|problem| problem.id == *id));
+                    due_problems.retain(|problem| {
+                        let age =
+                            listing_times.entry(problem.id.clone()).or_insert_with(Instant::now).elapsed();
+                        !problem.is_unconfirmed
+                            && (is_hasty || drill.is_expected(problem) || age > SETTLING_TIME)
+                    });
                     let is_waiting = due_problems.iter().any(|problem| {
                         step_times.get(&problem.id).is_some_and(|time| time.elapsed() < STEP_TIMEOUT)
                     });

@@ -35,7 +35,7 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
         add_failure(problems, job.key(), judge_single_job(job, sources), sources);
         if job.progress.state == JobState::Suspended && job.creation_timestamp.is_past_by(start_delay(), now)
         {
-            add_suspension(problems, job.key(), "The Job starts no pods, because it is suspended.");
+            add_suspension(problems, job.key(), false, "The Job starts no pods, because it is suspended.");
         }
     }
     for event in cache.events.rows().filter(|event| event.reason == FAILED_JOB_EXPIRED_REASON) {
@@ -59,14 +59,47 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
         if !cron_job.is_suspended {
             add_failure(problems, key, judge_cron_job(cron_job, sources), sources);
         } else if cron_job.next_run_time.is_past_by(start_delay(), now) {
-            add_suspension(problems, key, "The CronJob has missed a run, because it is suspended.");
+            let has_run = cron_job.last_schedule_time.0.is_some();
+            add_suspension(problems, key, has_run, "The CronJob has missed a run, because it is suspended.");
         }
+    }
+    for job in cache.jobs.rows().filter(|job| job.progress.state == JobState::Running) {
+        add_waiting_job(problems, job, sources);
     }
 }
 
-fn add_suspension(problems: &mut ProblemCollector, key: ObjectKey, explanation: &str) {
-    let command = key.kubectl_command("patch").arg("-p").arg(r#"{"spec":{"suspend":false}}"#);
-    let remedy = Remedy::new().run("If the suspension is not intended, end it", command);
+/// The other container may still do its work, so the problem is only advice.
+fn add_waiting_job(problems: &mut ProblemCollector, job: &JobRow, sources: &ProblemSources<'_>) {
+    let is_waiting = |pod: &&PodRow| {
+        pod.is_active() && pod.health.container_end_time.is_past_by(start_delay(), sources.now)
+    };
+    let key = job.workload_key();
+    let cron_job =
+        job.cron_job_name.as_ref().and_then(|name| sources.cache.cron_jobs.get(&job.namespace, name));
+    let has_ever_succeeded = cron_job.is_some_and(|row| row.last_successful_time.0.is_some());
+    if !has_ever_succeeded
+        && problems.cause_of(&key).is_none()
+        && pods_of_job(job, sources).iter().any(is_waiting)
+    {
+        let correction =
+            "If that container never ends, move it to `initContainers` with `restartPolicy: Always`";
+        let remedy = job.key().describe_step().followed_by(key.correction_step(correction));
+        let fact = "A container of the Job has ended, and the Job waits for another container.";
+        let diagnosis = Diagnosis::new(fact, remedy).with_severity(ProblemSeverity::Advice);
+        problems.add_harmless_problem(ProblemKind::KeepsWarning, key, diagnosis);
+    }
+}
+
+/// An object that has never run can be the template of a restore, so no command starts it.
+fn add_suspension(problems: &mut ProblemCollector, key: ObjectKey, has_run: bool, explanation: &str) {
+    let remedy = if has_run {
+        let command = key.kubectl_command("patch").arg("-p").arg(r#"{"spec":{"suspend":false}}"#);
+        Remedy::new().run("If the suspension is not intended, end it", command)
+    } else {
+        key.correction_step(
+            "If it is a template for manual runs, mute this problem. Otherwise remove `suspend`",
+        )
+    };
     let diagnosis =
         Diagnosis::new(explanation, remedy).with_headline(format!("The {} {key} is suspended", key.kind));
     problems.add_harmless_problem(ProblemKind::Suspended, key, diagnosis);
@@ -245,14 +278,6 @@ fn judge_running_job(job: &JobRow, sources: &ProblemSources<'_>) -> Option<Diagn
         pods.iter().filter(|pod| pod.is_active()).find_map(|pod| judge_pod(pod, cache, events, now))
     {
         return Some(diagnosis);
-    }
-    if pods.iter().any(|pod| pod.is_active() && pod.health.container_end_time.is_past_by(start_delay(), now))
-    {
-        let correction =
-            "If that container never ends, move it to `initContainers` with `restartPolicy: Always`";
-        let remedy = job.key().describe_step().followed_by(job.workload_key().correction_step(correction));
-        let fact = "A container of the Job has ended, and the Job waits for another container.";
-        return Some(Diagnosis::new(fact, remedy));
     }
     let failed_pods: Vec<_> = pods.iter().filter(|pod| pod.phase == "Failed").collect();
     let has_recovered = pods

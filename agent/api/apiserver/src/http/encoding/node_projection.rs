@@ -42,6 +42,9 @@ const POD_FIELDS: &[&str] = &[
     "/spec/containers/image",
     "/spec/containers/ports",
     "/spec/containers/resources",
+    "/spec/containers/livenessProbe/initialDelaySeconds",
+    "/spec/containers/readinessProbe/initialDelaySeconds",
+    "/spec/containers/startupProbe/initialDelaySeconds",
     "/spec/initContainers/name",
     "/spec/initContainers/image",
     "/spec/initContainers/ports",
@@ -61,6 +64,8 @@ const POD_FIELDS: &[&str] = &[
 const WORKLOAD_FIELDS: &[&str] = &[
     "/metadata/ownerReferences",
     "/spec/paused",
+    "/spec/progressDeadlineSeconds",
+    "/spec/updateStrategy",
     "/spec/replicas",
     "/spec/completions",
     "/spec/suspend",

@@ -191,7 +191,8 @@ impl PendingOutcome<'_> {
             page: hash_path(&self.request.path) ^ hash_path(self.method.as_str()),
             url: target.map(|target| self.hash_url(target.as_str())),
             is_start_page: self.is_start_page(),
-            is_local: is_local_client(self.request.client),
+            // A tunnel that is not trusted gives all its visitors a private address.
+            is_local: is_local_client(self.request.client) && !self.request.has_unverified_tls,
             result,
         }
     }

@@ -24,6 +24,15 @@ struct UnroutedAddress {
     series: FailureSeries,
 }
 
+impl UnroutedAddress {
+    fn is_served(&self, table: &RoutingTable) -> bool {
+        table
+            .ports
+            .get(&self.port)
+            .is_some_and(|routes| routes.find_page_route(&self.host, &self.path).is_some())
+    }
+}
+
 #[derive(Default)]
 pub(super) struct UnroutedRequests(Vec<UnroutedAddress>);
 
@@ -44,15 +53,14 @@ impl UnroutedRequests {
     }
 
     pub fn finish_round(&mut self, table: &RoutingTable) {
-        self.0.retain_mut(|UnroutedAddress { port, host, path, series }| {
-            series.finish_round();
-            series.quiet_rounds <= SUSPECT_ROUNDS
-                && table.ports.get(port).is_none_or(|routes| routes.find_page_route(host, path).is_none())
+        self.0.retain_mut(|address| {
+            address.series.finish_round();
+            address.series.quiet_rounds <= SUSPECT_ROUNDS && !address.is_served(table)
         });
     }
 
     pub fn list_faults(&self, table: &RoutingTable, services: &[Arc<Service>]) -> Vec<ObjectFault> {
-        let lasting = self.0.iter().filter(|address| address.series.is_lasting);
+        let lasting = self.0.iter().filter(|address| address.series.is_lasting && !address.is_served(table));
         lasting.map(|address| describe_host(&address.host, table, services)).collect()
     }
 }
