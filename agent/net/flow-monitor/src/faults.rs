@@ -46,7 +46,10 @@ pub(crate) fn describe_lookup(
     let remedy = inspect_log(pod)
         .followed_by(steps)
         .advise("If the application does not need the name, mute this problem");
+    // Devices leave the LAN, and the peers behind a headless Service (POD.SERVICE.NAMESPACE) can be absent.
+    let may_be_absent = service_name.is_none_or(|name| name.split('.').count() > 2);
     new_fault(ProblemKind::LookupsFail, workload, remedy)
+        .with_severity(advice_if(may_be_absent && !is_unanswered))
         .with_explanation(format!("DNS lookups of the {kind} {name} keep failing. {fact}"))
         .with_detail(format!("cannot resolve {host}"))
 }
@@ -127,7 +130,10 @@ pub(crate) fn describe_connection(
         .followed_by(correct(workload, "If the application uses a wrong address or port, correct it"))
         .advise("If the application does not need this destination, mute this problem");
     let traffic = name_traffic(attempt);
+    // A device can be off by design, such as a printer, or an inverter at night.
+    let is_in_cluster = topology.is_cluster_ip(server.ip()) || topology.is_pod_address(server.ip());
     new_fault(ProblemKind::ConnectionsFail, workload, remedy)
+        .with_severity(advice_if(!is_in_cluster))
         .with_explanation(format!("The {traffic} of the {kind} {name} to {destination} keep failing. {fact}"))
         .with_detail(format!("cannot reach {server}"))
 }
@@ -135,6 +141,7 @@ pub(crate) fn describe_connection(
 pub(crate) fn describe_clients(
     port: &ServedPort,
     attempt: &FlowAttempt,
+    was_client_served: bool,
     topology: &NodeTopology,
 ) -> ObjectFault {
     let (FlowOwner { kind, name, .. }, node) = (&port.owner, &topology.node_name);
@@ -142,9 +149,14 @@ pub(crate) fn describe_clients(
     let remedy = steps.advise("If these clients are meant to be refused, mute this problem");
     let (traffic, number) = (name_traffic(attempt), port.address.port());
     let place = if port.owner.is_node() { String::new() } else { format!(" on {node}") };
-    // The datagrams of other clients may arrive unseen.
-    let severity =
-        if attempt.kind == AttemptKind::Connection { ProblemSeverity::Down } else { ProblemSeverity::AtRisk };
+    // A client that was never served can be refused on purpose, and a Service without endpoints can be stopped on purpose.
+    let severity = if was_client_served && (port.owner.is_node() || !port.endpoints.is_empty()) {
+        ProblemSeverity::Down
+    } else if has_other_protocol(port, attempt) {
+        ProblemSeverity::AtRisk
+    } else {
+        ProblemSeverity::Advice
+    };
     new_fault(ProblemKind::ConnectionsFail, &port.owner, remedy)
         .with_explanation(format!(
             "The {traffic} of clients to port {number} of the {kind} {name} keep failing{place}. {fact}"
@@ -160,7 +172,7 @@ fn explain_port(port: &ServedPort, attempt: &FlowAttempt, topology: &NodeTopolog
     }
     let describe = RemedyCommand::kubectl(namespace, "describe").arg(kind.to_lowercase()).arg(name);
     let is_device = |endpoint: &std::net::SocketAddr| !topology.is_pod_address(endpoint.ip());
-    let (fact, steps) = if port.is_udp == (attempt.kind == AttemptKind::Connection) {
+    let (fact, steps) = if has_other_protocol(port, attempt) {
         let (declared, used) = if port.is_udp { ("UDP", "TCP") } else { ("TCP", "UDP") };
         let text = format!("Give the {kind} {name} a port with `protocol: {used}`");
         (format!("The {kind} has that port only for {declared}, but gets {used}."), correct(owner, text))
@@ -189,6 +201,14 @@ fn explain_port(port: &ServedPort, attempt: &FlowAttempt, topology: &NodeTopolog
         (describe_outcome(attempt).to_owned(), steps.followed_by(check_firewall(attempt, topology)))
     };
     (fact, Remedy::new().inspect("See the ports and endpoints", describe).followed_by(steps))
+}
+
+fn has_other_protocol(port: &ServedPort, attempt: &FlowAttempt) -> bool {
+    port.is_udp == (attempt.kind == AttemptKind::Connection)
+}
+
+fn advice_if(is_doubtful: bool) -> ProblemSeverity {
+    if is_doubtful { ProblemSeverity::Advice } else { ProblemSeverity::AtRisk }
 }
 
 fn name_traffic(attempt: &FlowAttempt) -> &'static str {

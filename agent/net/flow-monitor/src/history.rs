@@ -55,6 +55,7 @@ struct FailureStreak {
 struct TargetHistory {
     last_round: u32,
     last_success: Option<u32>,
+    last_served_client: Option<IpAddr>,
     streak: Option<FailureStreak>,
 }
 
@@ -110,7 +111,7 @@ impl FlowHistory {
             faults.extend(history.list_faults(owner, self.round, topology));
         }
         // The reporter keeps the first fault of each object and kind.
-        faults.sort_by_key(|fault| fault.is_expiring);
+        faults.sort_by_key(|fault| (fault.is_expiring, fault.severity()));
         faults
     }
 
@@ -213,6 +214,9 @@ impl TargetHistory {
     /// One success outweighs all failures of its round.
     fn record(&mut self, round: u32, works: bool, attempt: FlowAttempt, instance: FlowInstance) {
         let is_new_round = std::mem::replace(&mut self.last_round, round) != round;
+        if attempt.outcome == AttemptOutcome::Works {
+            self.last_served_client = Some(attempt.client);
+        }
         match &mut self.streak {
             _ if works || self.last_success == Some(round) => {
                 (self.last_success, self.streak) = (Some(round), None)
@@ -225,7 +229,11 @@ impl TargetHistory {
                 // The search path only appends, so the shortest name is the name that the application wants.
                 let is_longer = matches!((&attempt.kind, &streak.attempt.kind),
                     (AttemptKind::Lookup(new), AttemptKind::Lookup(old)) if new.len() > old.len());
-                if !is_longer || (is_new_round && instance != streak.instance) {
+                // Another client must not replace the client that shows a change for the worse.
+                let is_other_client = matches!(instance, FlowInstance::Endpoints(_))
+                    && self.last_served_client == Some(streak.attempt.client)
+                    && attempt.client != streak.attempt.client;
+                if !(is_longer || is_other_client) || (is_new_round && instance != streak.instance) {
                     (streak.attempt, streak.instance) = (attempt, instance);
                 }
             }
@@ -291,7 +299,8 @@ impl OwnerHistory {
                         .then(|| describe_connection(pod, attempt, topology))?,
                 }
             } else {
-                describe_clients(find_port_of_client(attempt, topology)?, attempt, topology)
+                let was_served = history.last_served_client == Some(attempt.client);
+                describe_clients(find_port_of_client(attempt, topology)?, attempt, was_served, topology)
             };
             Some(fault.expiring_if(round - history.last_round > FlowHistory::MAX_IDLE_ROUNDS / 2))
         };

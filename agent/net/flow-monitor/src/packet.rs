@@ -132,7 +132,27 @@ fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
     use super::*;
+
+    proptest! {
+        /// The bytes are those that select a branch of the parser, so that most packets get beyond the IP header.
+        #[test]
+        fn arbitrary_payloads_cause_no_panic(
+            payload in prop::collection::vec(prop_oneof![select(vec![0, 1, 3, 17, 53, 0x45, 0x60]), any::<u8>()], 0..352),
+        ) {
+            parse_packet(&payload);
+            for (protocol, start) in [(ICMP, &PORT_UNREACHABLE[..]), (TCP, &[]), (UDP, &[9, 9, 0, 53])] {
+                let (mut ipv4, mut ipv6) = ([0; 20], [0; 40]);
+                (ipv4[0], ipv4[9], ipv6[0], ipv6[6]) = (0x45, protocol, 0x60, protocol);
+                for header in [&ipv4[..], &ipv6] {
+                    parse_packet(&[header, start, &payload].concat());
+                }
+            }
+        }
+    }
 
     #[test]
     fn truncated_and_damaged_packets_cause_no_panic() {

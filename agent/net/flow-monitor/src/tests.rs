@@ -124,6 +124,23 @@ fn expected_failures_are_no_faults() {
 }
 
 #[test]
+fn failures_that_can_be_intended_are_advice() {
+    use machine_monitor::ProblemSeverity::{Advice, AtRisk, Down};
+    for (attempt, severity) in [
+        (connect("192.168.1.9:502", Unanswered), Advice),
+        (query("db-2.db.data.svc.cluster.local", NoSuchName), Advice),
+        (visit([192, 168, 1, 8], Refused), Advice),
+        (connect(DB, Refused), AtRisk),
+        (visit([192, 168, 1, 7], Refused), Down),
+    ] {
+        let (mut history, attempts) = (FlowHistory::default(), [attempt]);
+        let mut faults = history.add_round(&[visit([192, 168, 1, 7], Works)], &topology());
+        (0..10).for_each(|_| faults = history.add_round(&attempts, &topology()));
+        assert_eq!(faults[0].severity(), severity, "{attempts:?}");
+    }
+}
+
+#[test]
 fn success_ends_a_fault_and_silence_lets_it_expire() {
     let mut history = FlowHistory::default();
     for (outcome, rounds, is_expiring) in [
