@@ -107,6 +107,24 @@ data:
     }
 ";
 
+/// Runs the node's dnsmasq, which is also the core of Pi-hole. The pod declares no port.
+const DNSMASQ_POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: dnsmasq}
+spec:
+  hostNetwork: true
+  containers:
+    - name: main
+      image: busybox
+      command: [sh, -c]
+      args:
+        - cp /etc/resolv.conf /host/run/pod-resolv.conf && exec chroot /host /usr/sbin/dnsmasq --keep-in-foreground --user=root
+          --conf-file=/dev/null --pid-file --log-facility=- --resolv-file=/run/pod-resolv.conf --address=/ads.test/192.0.2.99
+      volumeMounts: [{name: host, mountPath: /host}]
+  volumes: [{name: host, hostPath: {path: /}}]
+";
+
 /// dig for a query that is sent once.
 const DIG: &str = "dig +time=150 +tries=1";
 
@@ -131,7 +149,52 @@ fn pods_and_nodes_resolve_names() {
     check_custom_names(cluster);
     check_musl_in_pod(cluster);
     check_name_servers_in_resolv_conf(cluster, &upstream);
+    check_port_53_is_free(cluster);
     check_systemd_resolved(cluster, &upstream);
+}
+
+/// The node's only name server is a pod with its network, as in a home whose DHCP server names a Pi-hole.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn node_asks_its_router_while_its_own_dns_server_is_down() {
+    let cluster = &TestCluster::start("own-dns", "--nodes 1");
+    cluster.write_file("dns_server.py", DNS_SERVER);
+    let router = start_upstream_server(cluster);
+    cluster.run(
+        1,
+        &format!("ip route replace default via {router}; sed -i /^upstream_dns/d /etc/bramble/config.toml"),
+    );
+    cluster.run_node_actions(1, "--restart-agent");
+    let node = cluster.node_address(1);
+    cluster.write_file("resolv.conf", &format!("nameserver {node}\n"));
+    cluster.run(1, REPLACE_RESOLV_CONF);
+    cluster.wait_for_success(1, HAS_NODE_RESOLVER);
+    cluster.wait_until_caught_up();
+    let assert_address = |name: &str, address: &str| {
+        assert_eq!(cluster.run(1, &resolve_command(&format!("node.{name}"))).trim(), address);
+        assert_eq!(cluster.run(1, &format!("{DIG} +short @10.0.0.10 pod.{name}")).trim(), address);
+    };
+    assert_address("before.ads.test", "192.0.2.1");
+
+    apply_manifest(cluster, DNSMASQ_POD);
+    cluster.wait_for_stdout("lan", &format!("dig +short @{node} ads.test"), "192.0.2.99");
+    assert_eq!(cluster.run(1, &format!("{DIG} +short +tcp @::1 ads.test")), "192.0.2.99\n");
+    assert_address("running.ads.test", "192.0.2.99");
+    // dnsmasq forwards this name to the servers in its pod's resolv.conf, which must not lead back to it.
+    assert_address("example.org", "192.0.2.1");
+    assert_eq!(cluster.run(1, &resolve_command("kubernetes.default.svc")), "10.0.0.1\n");
+
+    cluster.run(1, "kubectl delete pod dnsmasq");
+    assert_address("after.ads.test", "192.0.2.1");
+}
+
+/// Without `SO_REUSEADDR`, any other socket with this port is a conflict, also that of a closed connection.
+fn check_port_53_is_free(cluster: &TestCluster) {
+    let address = cluster.run(1, &format!("{DIG} +short +tcp @127.0.0.98 web.default.svc"));
+    assert_eq!(address.trim(), cluster.cluster_ip("web"));
+    let script = "from socket import *; [socket(family, kind).bind(('', 53)) \
+                  for family in (AF_INET, AF_INET6) for kind in (SOCK_DGRAM, SOCK_STREAM)]";
+    cluster.run(1, &format!("python3 -c \"{script}\""));
 }
 
 /// Returns the server's address, which is the one in `upstream_dns`.

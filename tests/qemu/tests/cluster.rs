@@ -52,6 +52,7 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     load_hello_image(worker)?;
     master.write_file("/root/objects.json", &pod_and_claim().to_string())?;
     master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
+    check_needs_of_home_applications(master)?;
     let first_line = wait_for_line_of_this_boot(worker)?;
 
     worker.start_shutdown()?;
@@ -65,6 +66,21 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     let log = master.wait_for_output("kubectl logs writer", &second_line, WAIT_TIMEOUT)?;
     assert!(log.contains(&first_line), "the volume has lost {first_line:?}: {log}");
     Ok(())
+}
+
+/// Pi-hole needs port 53, and Docker, VPN clients and fail2ban need the modules.
+fn check_needs_of_home_applications(master: &mut Guest) -> Result<()> {
+    for (name, address) in [("kubernetes.default.svc", "10."), ("node2.local", "10.9.0.2")] {
+        master.wait_for_output(&format!("getent ahostsv4 {name}"), address, WAIT_TIMEOUT)?;
+    }
+    master.run_successfully("(: </dev/tcp/127.0.0.53/53 && : </dev/tcp/127.0.0.98/53)", MINUTE)?;
+    let sockets = master.run_successfully("ss -Hantu", MINUTE)?;
+    let addresses: Vec<&str> = sockets.lines().filter_map(|line| line.split_whitespace().nth(4)).collect();
+    assert!(!addresses.is_empty() && !addresses.iter().any(|address| address.ends_with(":53")), "{sockets}");
+    // The kernel requests modules by these names and aliases.
+    let modules = "ip{,6}table_{raw,mangle,nat,filter} nft_compat nft-expr-{2,10}-fib ip_set_hash:{ip,net} nf_log_syslog \
+                   ip{,6}t_{REJECT,MASQUERADE,MARK,CONNMARK,TCPMSS,addrtype,comment,conntrack,multiport,rpfilter,set}";
+    master.run_successfully(&format!("modprobe --all --dry-run {modules}"), MINUTE).map(drop)
 }
 
 /// A kernel with `emergency_ro` can still read the volume, which then moves. Linux 6.12 shuts the file system down, and the

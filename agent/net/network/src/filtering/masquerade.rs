@@ -8,7 +8,7 @@
 //!     }
 //!     chain node-dns {    # only for IPv4
 //!         type nat hook output priority dstnat;
-//!         ip daddr 127.0.0.98 udp dport 53 dnat to 127.0.0.98:298    # and for TCP
+//!         ip daddr 127.0.0.98 udp dport 53 dnat to 127.0.0.98:298    # and for TCP, and for 127.0.0.53 on cards
 //!     }
 //! }
 //! ```
@@ -37,6 +37,8 @@ pub const NODE_DNS_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 
 /// Receives the packets for [`NODE_DNS_ADDRESS`]. A socket with port 53 would keep Pi-hole from binding this port of all
 /// addresses. The port is privileged, so that no other user can answer while the agent is not running.
 pub const NODE_DNS_LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(*NODE_DNS_ADDRESS.ip(), 298);
+/// Cards move the stub of systemd-resolved to this address, for the same reason.
+const MOVED_STUB_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 53), 298);
 
 /// Replaces the whole table of the CIDRs' IP version, so the rule of an earlier configuration disappears.
 pub(crate) async fn replace_masquerade_rule(
@@ -66,14 +68,27 @@ fn add_node_dns_chain(batch: &mut NftBatch, table: NftTable) {
     let hook =
         NftHook { chain_type: "nat", hook: NftHook::OUTPUT, priority: NftHook::PRIORITY_DESTINATION_NAT };
     batch.add_base_chain(table, NODE_DNS_CHAIN, hook);
+    redirect_dns_port(batch, table, NODE_DNS_LISTEN_ADDRESS);
+    if has_udp_socket(MOVED_STUB_ADDRESS) {
+        redirect_dns_port(batch, table, MOVED_STUB_ADDRESS);
+    }
+}
+
+fn has_udp_socket(address: SocketAddrV4) -> bool {
+    let entry = format!(": {:08X}:{:04X} ", u32::from_ne_bytes(address.ip().octets()), address.port());
+    std::fs::read_to_string("/proc/thread-self/net/udp").is_ok_and(|sockets| sockets.contains(&entry))
+}
+
+/// Passes packets for port 53 of the listener's IP address to its port.
+fn redirect_dns_port(batch: &mut NftBatch, table: NftTable, listener: SocketAddrV4) {
     for protocol in [IPPROTO_UDP, IPPROTO_TCP] {
         let rule = NftRule::new()
-            .match_network(IpField::Destination, Operator::Equal, &IpAddr::V4(*NODE_DNS_ADDRESS.ip()).into())
+            .match_network(IpField::Destination, Operator::Equal, &IpAddr::V4(*listener.ip()).into())
             .load_meta(MetaField::TransportProtocol)
             .compare(Operator::Equal, &[protocol as u8])
             .load_destination_port()
             .compare(Operator::Equal, &NODE_DNS_ADDRESS.port().to_be_bytes())
-            .replace_destination(NODE_DNS_LISTEN_ADDRESS);
+            .replace_destination(listener);
         batch.add_rule(table, NODE_DNS_CHAIN, rule);
     }
 }
