@@ -1,4 +1,5 @@
-//! The socket of a client. Received data is charged to the client, and writes fail when it reads nothing for too long.
+//! The socket of a client. Received data is charged to the client. Writes fail when it has read nothing for long, and
+//! the resources of its connection are needed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tcp_connections::MonitoredStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use crate::limits::connection_usage::ConnectionUsage;
 
@@ -41,8 +42,17 @@ impl ClientStream {
             return write;
         }
         let limit = self.usage.budget.limits.stall_timeout;
-        ready!(self.stall_timer.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client read nothing for too long")))
+        let timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(limit)));
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            if self.usage.holds_needed_resources() {
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client read nothing for too long",
+                )));
+            }
+            timer.as_mut().reset(Instant::now() + limit / 4);
+        }
     }
 }
 

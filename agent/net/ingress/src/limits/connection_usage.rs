@@ -1,7 +1,7 @@
 //! The memory and the progress of one client connection. Ends the connection or single transfers when they stall.
 //!
 //! A transfer is stalled only if it waits for the client. Long polls and silent streams wait for the application, and
-//! idle WebSockets for nothing.
+//! idle WebSockets for nothing. A stalled download may be a paused film, so it stays until its resources are needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::memory_budget::{ChargePurpose, ClientKey, MemoryBudget, MemoryCharge};
+use crate::limits::memory_budget::{
+    ChargePurpose, ClientKey, EndpointStreamSlot, MemoryBudget, MemoryCharge,
+};
 use crate::limits::message_limits::{
     CONNECTION_BYTES, FORWARDING_BYTES, HTTP2_UPLOAD_WINDOW, INCLUDED_INPUT_BYTES, MAX_HEADER_BYTES,
 };
@@ -60,6 +62,7 @@ pub(crate) struct TransferState {
     /// Ends the stream with HTTP/2, and the connection with HTTP/1.
     pub end: CancellationToken,
     pub permits: Vec<RequestPermit>,
+    pub endpoint_stream: Option<EndpointStreamSlot>,
     pub upload: UploadState,
     /// The bytes of the response that are in memory and wait for the client.
     pub unsent_bytes: usize,
@@ -184,10 +187,24 @@ impl ConnectionUsage {
         self.end.run_until_cancelled(check_forever).await;
     }
 
+    /// Whether the connection has to make room if its client reads nothing.
+    pub fn holds_needed_resources(&self) -> bool {
+        let state = self.lock();
+        self.are_resources_needed(&state.charge, &state.upgrade_permits)
+    }
+
+    fn are_resources_needed(&self, charge: &MemoryCharge, permits: &[RequestPermit]) -> bool {
+        self.budget.is_scarce()
+            || self.is_short_of_memory(charge.client())
+            || permits.iter().any(|permit| permit.was_needed_within(self.budget.limits.stall_timeout))
+    }
+
+    fn is_short_of_memory(&self, client: ClientKey) -> bool {
+        !self.budget.has_room(client, ChargePurpose::ParallelRequest, FORWARDING_BYTES)
+    }
+
     fn end_stalled_transfers(&self) {
         let limits = self.budget.limits;
-        let is_short =
-            |client| !self.budget.has_room(client, ChargePurpose::ParallelRequest, FORWARDING_BYTES);
         let is_proxy = matches!(self.client, ClientKey::TrustedProxy(_));
         let mut state = self.lock();
         if let Some(reader) = state.paused_reader.take() {
@@ -195,17 +212,26 @@ impl ConnectionUsage {
         }
         // The streams of a slow client take turns, so a shortage only ends a connection without any progress.
         let is_stalled = !is_proxy && state.transfers.values().any(TransferState::is_waiting_for_client);
-        if is_short(self.client)
+        if self.is_short_of_memory(self.client)
             && (is_stalled || state.transfers.is_empty())
             && state.last_progress.elapsed() >= limits.shortage_stall_timeout
         {
             tracing::debug!("closing stalled connection because its client is short of memory");
             self.end.cancel();
         }
+        // An idle HTTP/2 connection stays open until its client confirms the shutdown.
+        let is_idle = state.transfers.is_empty() && !state.is_upgraded;
+        if is_idle && state.last_progress.elapsed() >= limits.stall_timeout && self.budget.is_scarce() {
+            self.end.cancel();
+        }
         for transfer in state.transfers.values_mut().filter(|transfer| transfer.is_waiting_for_client()) {
-            let is_urgent = is_proxy && is_short(transfer.charge.client());
+            let is_urgent = is_proxy && self.is_short_of_memory(transfer.charge.client());
             let limit = if is_urgent { limits.shortage_stall_timeout } else { limits.stall_timeout };
-            if transfer.last_progress.elapsed() >= limit {
+            if transfer.last_progress.elapsed() >= limit
+                && (transfer.upload == UploadState::WaitingForClient
+                    || transfer.endpoint_stream.as_ref().is_some_and(EndpointStreamSlot::is_scarce)
+                    || self.are_resources_needed(&transfer.charge, &transfer.permits))
+            {
                 tracing::debug!("ending stalled transfer");
                 // The last part of a response is no longer owned by the task of its stream.
                 let end = if transfer.end.is_cancelled() { &self.end } else { &transfer.end };

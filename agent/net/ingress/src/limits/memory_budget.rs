@@ -14,11 +14,15 @@ use tokio::sync::futures::Notified;
 
 use crate::serving::forwarded_headers::TrustedProxies;
 
+/// RFC 9113 recommends that a server allows at least 100 streams on a connection.
+const SCARCE_ENDPOINT_STREAMS: usize = 75;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientLimits {
     /// The memory for all clients together.
     pub total_bytes: usize,
-    /// How long a client can pause an upload, or leave a download unread. nginx has the same default.
+    /// How long a client can pause an upload, as with nginx. An unread download, such as a paused film, ends after this
+    /// time only if its resources are needed.
     pub stall_timeout: Duration,
     /// Replaces `stall_timeout` while the client is short of memory.
     pub shortage_stall_timeout: Duration,
@@ -59,8 +63,20 @@ pub(crate) struct MemoryBudget {
     /// Their connections are those of many clients, so their share is all that the others leave.
     trusted_proxies: TrustedProxies,
     accounts: Mutex<Accounts>,
+    /// Each request to an endpoint with HTTP/2 holds a clone.
+    pub endpoint_stream: EndpointStreamSlot,
     released: Notify,
     shortage: Notify,
+}
+
+/// Counts the requests to endpoints with HTTP/2. All clients share one connection to such an endpoint, which limits its streams.
+#[derive(Clone, Default)]
+pub(crate) struct EndpointStreamSlot(Arc<()>);
+
+impl EndpointStreamSlot {
+    pub fn is_scarce(&self) -> bool {
+        Arc::strong_count(&self.0) > SCARCE_ENDPOINT_STREAMS
+    }
 }
 
 #[derive(Default)]
@@ -101,7 +117,14 @@ pub(crate) struct MemoryCharge {
 impl MemoryBudget {
     pub fn new(limits: ClientLimits, trusted_proxies: TrustedProxies) -> Arc<Self> {
         let (released, shortage) = (Notify::new(), Notify::new());
-        Arc::new(Self { limits, trusted_proxies, accounts: Mutex::default(), released, shortage })
+        Arc::new(Self {
+            limits,
+            trusted_proxies,
+            accounts: Mutex::default(),
+            endpoint_stream: EndpointStreamSlot::default(),
+            released,
+            shortage,
+        })
     }
 
     pub fn client_key(&self, address: IpAddr) -> ClientKey {
@@ -169,6 +192,11 @@ impl MemoryBudget {
             self.shortage.notify_waiters();
         }
         has_room
+    }
+
+    /// Whether less than a quarter of the memory is free. One client alone cannot cause that, unless it is a trusted proxy.
+    pub fn is_scarce(&self) -> bool {
+        self.accounts.lock().total_bytes > self.limits.total_bytes / 4 * 3
     }
 
     /// Completes when any client lacks memory after this call.

@@ -22,7 +22,13 @@ struct CounterKey {
     client: Option<IpAddr>,
 }
 
-type ActiveRequests = Arc<Mutex<HashMap<CounterKey, u32>>>;
+type ActiveRequests = Arc<Mutex<HashMap<CounterKey, RequestCounter>>>;
+
+#[derive(Default)]
+struct RequestCounter {
+    count: u32,
+    last_refusal: Option<Instant>,
+}
 
 #[derive(Default)]
 pub(crate) struct RequestLimiter {
@@ -81,21 +87,31 @@ impl RequestLimiter {
 
     fn begin_request(&self, key: CounterKey, maximum: u32) -> Result<RequestPermit, LimitExceeded> {
         let mut requests = self.active_requests.lock();
-        if requests.get(&key).copied().unwrap_or(0) >= maximum {
+        if requests.get(&key).map_or(0, |counter| counter.count) >= maximum {
+            requests.entry(key).and_modify(|counter| counter.last_refusal = Some(Instant::now()));
             return Err(LimitExceeded { retry_after: Duration::from_secs(1) });
         }
-        *requests.entry(key.clone()).or_default() += 1;
+        requests.entry(key.clone()).or_default().count += 1;
         Ok(RequestPermit { key, active_requests: self.active_requests.clone() })
+    }
+}
+
+impl RequestPermit {
+    /// Whether the limit has refused another request within this time.
+    pub fn was_needed_within(&self, time: Duration) -> bool {
+        let last_refusal =
+            self.active_requests.lock().get(&self.key).and_then(|counter| counter.last_refusal);
+        last_refusal.is_some_and(|refusal| refusal.elapsed() < time)
     }
 }
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         let mut requests = self.active_requests.lock();
-        if let Entry::Occupied(mut count) = requests.entry(self.key.clone()) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+        if let Entry::Occupied(mut counter) = requests.entry(self.key.clone()) {
+            counter.get_mut().count -= 1;
+            if counter.get().count == 0 {
+                counter.remove();
             }
         }
     }

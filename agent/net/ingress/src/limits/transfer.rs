@@ -87,6 +87,7 @@ impl Transfer {
             charge,
             end,
             permits: Vec::new(),
+            endpoint_stream: None,
             upload,
             unsent_bytes: 0,
             paused_download: None,
@@ -106,6 +107,11 @@ impl Transfer {
 
     /// Waits for the memory that forwarding needs. Returns false if the client does not get it in time.
     pub async fn reserve_forwarding(&self, protocol: BackendProtocol) -> bool {
+        if protocol.is_http2() {
+            self.change_state(|transfer| {
+                transfer.endpoint_stream = Some(self.usage.budget.endpoint_stream.clone())
+            });
+        }
         let mut bytes = FORWARDING_BYTES;
         if protocol == BackendProtocol::Http1OverTls {
             bytes += ENDPOINT_TLS_BYTES;

@@ -66,9 +66,8 @@ const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// When the process ends, clients can send requests on open connections for this long. The responses tell them to
 /// connect again. A connection that is closed at once could have a request on its way.
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
-/// Interval and timeout of HTTP/2 pings, which detect clients that vanished.
-const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(30);
-/// A client whose kernel does not respond for this long is considered gone.
+/// A client whose kernel does not respond for this long is considered gone. HTTP/2 pings cannot replace this: a player
+/// that has paused does not read them.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The open ports.
@@ -321,9 +320,7 @@ fn http_server(usage: Arc<ConnectionUsage>) -> auto::Builder<StreamExecutor> {
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_HTTP2_STREAMS)
         .max_header_list_size(MAX_HEADER_BYTES as u32)
-        .initial_connection_window_size(HTTP2_UPLOAD_WINDOW)
-        .keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .keep_alive_timeout(HTTP2_KEEP_ALIVE);
+        .initial_connection_window_size(HTTP2_UPLOAD_WINDOW);
     server
 }
 

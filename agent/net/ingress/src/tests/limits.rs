@@ -21,7 +21,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::fixture::{TestProxy, free_port, ingress, service, start_server};
 use crate::limits::memory_budget::{ClientLimits, MemoryBudget};
+use crate::limits::message_limits::CONNECTION_BYTES;
 use crate::serving::endpoint_connections::{IDLE_CONNECTIONS_PER_ENDPOINT, SHARED_IDLE_CONNECTIONS};
+use crate::serving::port_listeners::MAX_CONNECTIONS;
 use crate::translate::routing_builder::IngressPorts;
 
 const NEVER: Duration = Duration::from_secs(3600);
@@ -32,11 +34,13 @@ const LIMITS: ClientLimits = ClientLimits {
     shortage_stall_timeout: NEVER,
     queue_timeout: NEVER,
 };
+const SHORT_TIMEOUTS: ClientLimits =
+    ClientLimits { total_bytes: 40 << 20, stall_timeout: SOON, shortage_stall_timeout: SOON, ..LIMITS };
 static PART: [u8; 16 << 10] = [7; 16 << 10];
 
 /// A proxy that trusts 127.0.0.1. The hosts `web` and `grpc` have the same application, with HTTP/1 and HTTP/2. It reads
 /// the request, and sends as many parts as the path says. `/poll` waits for `answer_polls`. The host `echo` upgrades
-/// the connection and returns all data.
+/// the connection and returns all data. The host `single` is like `web`, but allows each client one request at a time.
 struct LimitedProxy {
     proxy: TestProxy,
     /// Has a receiver for each request that the application still works on.
@@ -67,6 +71,7 @@ impl LimitedProxy {
         let ingresses = vec![
             ingress("web", &[], &[("web", "Prefix", "/", "web"), ("echo", "Prefix", "/", "echo")]),
             ingress("grpc", &[("backend-protocol", "GRPC")], &[("grpc", "Prefix", "/", "web")]),
+            ingress("single", &[("limit-connections", "1")], &[("single", "Prefix", "/", "web")]),
         ];
         let objects = [ingresses, service("web", &[port]), service("echo", &[start_echo().await])].concat();
         let ports = IngressPorts { http: free_port(), https: free_port() };
@@ -101,6 +106,12 @@ impl LimitedProxy {
         let mut stream = self.connect(Some("192.0.2.1"), request).await;
         read_header(&mut stream).await;
         stream
+    }
+
+    /// Returns when the proxy has ended a new upload that pauses. So earlier transfers have passed the same timeout.
+    async fn wait_for_stall_timeout(&self) {
+        let request = "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx";
+        assert_eq!(self.connect(Some("192.0.2.9"), request).await.read(&mut [0]).await.unwrap_or(0), 0);
     }
 
     async fn wait_for_used_bytes(&self, is_expected: impl Fn(usize) -> bool) {
@@ -204,10 +215,62 @@ async fn requests_wait_until_their_client_has_room() {
 }
 
 #[tokio::test]
-async fn stalled_transfers_end_and_silent_ones_continue() {
-    let proxy =
-        LimitedProxy::start(ClientLimits { stall_timeout: SOON, shortage_stall_timeout: SOON, ..LIMITS })
-            .await;
+async fn paused_downloads_continue() {
+    let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
+    let client = Some("192.0.2.1");
+    within_a_minute(async {
+        let sender = proxy.connect_http2(client).await;
+        let streams = [get(&sender, "", "http://web/500").await, get(&sender, "", "http://grpc/500").await];
+        let mut http1 = proxy.connect(client, "GET /500 HTTP/1.0\r\nhost: single\r\n\r\n").await;
+        read_header(&mut http1).await;
+        for _ in 0..3 {
+            proxy.wait_for_stall_timeout().await;
+        }
+        assert_eq!(http1.read_to_end(&mut Vec::new()).await.unwrap(), 500 * PART.len());
+        for stream in streams {
+            assert_eq!(download(stream).await.unwrap(), 500 * PART.len());
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn paused_download_ends_when_the_limit_of_its_route_refuses_a_request() {
+    let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
+    within_a_minute(async {
+        let mut paused =
+            proxy.connect(Some("192.0.2.1"), "GET /100000 HTTP/1.1\r\nhost: single\r\n\r\n").await;
+        assert!(read_header(&mut paused).await.starts_with("HTTP/1.1 200"));
+        let sender = proxy.connect_http2(Some("192.0.2.1")).await;
+        while get(&sender, "", "http://single/0").await.await.unwrap().status() != StatusCode::OK {
+            sleep(Duration::from_millis(20)).await;
+        }
+        paused.ready(Interest::ERROR).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn paused_downloads_leave_streams_of_an_endpoint_to_others() {
+    let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
+    within_a_minute(async {
+        let sender = proxy.connect_http2(Some("192.0.2.1")).await;
+        let _paused = get(&sender, "", "http://grpc/100000").await.await.unwrap();
+        let _other_requests = vec![proxy.proxy.listeners.budget.endpoint_stream.clone(); 99];
+        proxy.open_requests.closed().await;
+    })
+    .await;
+}
+
+/// Paused downloads only react to a lack of memory.
+#[test]
+fn memory_runs_out_before_connections() {
+    assert!(ClientLimits::default().total_bytes <= MAX_CONNECTIONS * CONNECTION_BYTES);
+}
+
+#[tokio::test]
+async fn stalled_transfers_end_and_silent_ones_continue_while_memory_is_scarce() {
+    let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
     let client = Some("192.0.2.1");
     within_a_minute(async {
         let mut idle_websocket = proxy.upgrade().await;
@@ -221,6 +284,9 @@ async fn stalled_transfers_end_and_silent_ones_continue() {
         let mut upload =
             proxy.connect(client, "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx").await;
         let mut unread_websocket = proxy.upgrade().await;
+        let budget = &proxy.proxy.listeners.budget;
+        let mut other_clients = budget.empty_charge(budget.client_key([192, 0, 2, 2].into()));
+        other_clients.resize(SHORT_TIMEOUTS.total_bytes / 4 * 3);
         while unread_websocket.write_all(&PART).await.is_ok() {}
         assert_eq!(upload.read(&mut [0]).await.unwrap_or(0), 0);
         while proxy.open_requests.receiver_count() != 2 {
