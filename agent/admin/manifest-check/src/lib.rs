@@ -116,6 +116,7 @@ fn report_expectations(
     for input in objects {
         input::releases::report_if_unrendered(input, findings);
         k3s::replaced_programs::report_replaced_programs(input, findings);
+        k3s::seccomp::report_default_profile(input, findings);
     }
     k3s::host_dependencies::report_host_dependencies(objects, settings, findings);
     k3s::traefik::report_classless_ingresses(objects, findings);

@@ -46,6 +46,11 @@ async fn working_application_has_no_findings() {
 }
 
 #[tokio::test]
+async fn restrictions_that_k3s_does_not_apply_are_named() {
+    assert_expected_findings(include_str!("../testdata/stricter-than-k3s.yaml")).await;
+}
+
+#[tokio::test]
 async fn line_ends_of_windows_change_nothing() {
     assert_expected_findings(&include_str!("../testdata/refused.yaml").replace('\n', "\r\n")).await;
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube_core::Resource;
 use kube_core::params::ListParams;
-use resources::rules::ingress_classes::{IngressOwner, ingress_class_name};
+use resources::rules::ingress_classes::{AdoptedClass, IngressOwner, ingress_class_name};
 use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
 use serde::de::DeserializeOwned;
 
@@ -17,6 +17,7 @@ use crate::default_classes::create_gateway_class;
 use crate::routing::namespaced_name::NamespacedName;
 use crate::routing::service_endpoints::ServiceIndex;
 use crate::routing::tls_certificates::CertificateCache;
+use crate::translate::annotations::IngressAnnotations;
 use crate::translate::gateway::listeners::ConditionReason;
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
@@ -93,12 +94,15 @@ pub async fn find_route_problems(
         RoutingBuilder::new(ports, ServiceIndex::new(&services, &[]), &secrets, &mut certificates);
     routes.add_ingresses_with_problems(&mut builder);
     let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
+    let default_class = builder.site_settings.default_class;
     let problems = builder.finish().2.into_iter().filter(|problem| problem.reason != ADOPTED_CLASS_REASON);
 
     let mut findings: Vec<RouteFinding> = problems.map(RouteFinding::from_problem).collect();
-    for ingress in
-        ingresses.iter().filter(|ingress| ingress_owner(ingress, &routes.classes) == IngressOwner::Other)
-    {
+    for ingress in &ingresses {
+        if ingress_owner(ingress, &routes.classes) != IngressOwner::Other {
+            findings.extend(find_activated_annotations(ingress, default_class));
+            continue;
+        }
         let class = ingress_class_name(ingress).unwrap_or("that is the default");
         let message = format!(
             "Bramble does not serve the class {class}: install its controller, or use the class bramble"
@@ -108,6 +112,20 @@ pub async fn find_route_problems(
     add_gateway_findings(&routes.gateways, &gateways, &mut findings);
     gateway_routes.iter().for_each(|route| add_route_findings(route, &mut findings));
     Ok(findings)
+}
+
+/// Charts set annotations of ingress-nginx in every class, and their users have not seen the effect under Traefik.
+fn find_activated_annotations(
+    ingress: &Ingress,
+    default_class: Option<AdoptedClass>,
+) -> Option<RouteFinding> {
+    let names = IngressAnnotations::parse(ingress, default_class).activated_nginx_names.join(", ");
+    let message = format!(
+        "Bramble applies these annotations of ingress-nginx, which Traefik ignores: {names}. Remove the annotations that \
+         you do not want"
+    );
+    (!names.is_empty())
+        .then(|| RouteFinding::new(object_reference(ingress), RouteFindingKind::Difference, message))
 }
 
 pub(crate) fn add_gateway_findings(

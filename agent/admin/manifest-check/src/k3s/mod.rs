@@ -4,6 +4,7 @@ pub(crate) mod host_dependencies;
 pub(crate) mod metallb;
 pub(crate) mod object_origin;
 pub(crate) mod replaced_programs;
+pub(crate) mod seccomp;
 pub(crate) mod selectors;
 pub(crate) mod traefik;
 mod traefik_values;

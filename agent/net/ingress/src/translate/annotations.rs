@@ -80,6 +80,8 @@ pub(crate) struct IngressAnnotations {
     has_traefik_defaults: bool,
     /// The Ingress has the class of ingress-nginx, which ignores Traefik's priorities and annotations of Services.
     pub is_for_nginx: bool,
+    /// The names of the annotations of ingress-nginx that are in effect although the Ingress has the class of Traefik.
+    pub activated_nginx_names: Vec<String>,
     /// Traefik's `router.priority`.
     pub priority: Option<i64>,
     /// The Ingress has an annotation for client certificates, which may be switched off.
@@ -252,7 +254,11 @@ impl IngressAnnotations {
             let is_disabled = has_client_certificates_off
                 && dialect == AnnotationDialect::IngressNginx
                 && name.starts_with("auth-tls-");
+            let is_foreign = is_for_traefik && dialect == AnnotationDialect::IngressNginx;
             match result {
+                Ok(()) if is_foreign && !partial.ignored.contains(key) => {
+                    parsed.activated_nginx_names.push(name)
+                }
                 Ok(()) => {}
                 Err(AnnotationError::Unsupported) if is_disabled || is_harmless(dialect, &name, value) => {
                     partial.ignored.push(key.clone());
