@@ -149,7 +149,7 @@ impl ContainerRuntime for FakeRuntime {
             std::future::pending::<()>().await;
         }
         if !is_allowed {
-            return Err(RuntimeError::PullFailed {
+            return Err(RuntimeError::PullRefused {
                 reference: reference.to_owned(),
                 why: "401 Unauthorized".to_owned(),
             });

@@ -386,7 +386,10 @@ pub enum RuntimeError {
     /// another server answered in its place.
     #[error("{reference}: {why}")]
     RegistryUnreachable { reference: String, why: String },
-    /// The registry refused the request or sent invalid content, or the image cannot be stored.
+    /// The registry does not give the image to this client.
+    #[error("{reference}: {why}")]
+    PullRefused { reference: String, why: String },
+    /// The registry sent invalid content, or the image cannot be stored.
     #[error("{reference}: {why}")]
     PullFailed { reference: String, why: String },
     /// No container, image or sandbox of this name exists on the node.
@@ -402,6 +405,11 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
+    /// Some registries refuse a private image with "not found".
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::PullRefused { .. } | Self::ImageNotFound { .. })
+    }
+
     /// Creates the error for an image that cannot be pulled or loaded.
     pub(crate) fn pull_failed(reference: &str, reason: impl Into<Box<dyn Error>>) -> Self {
         let why = sys::format_error_chain(&*reason.into());

@@ -185,7 +185,8 @@ impl<'a> ImageRequest<'a> {
                         return Ok(PullOutcome::Fallback { image, cause: why.clone() });
                     }
                 }
-                RuntimeError::PullFailed { .. } | RuntimeError::ImageNotFound { .. } => {
+                RuntimeError::PullFailed { .. } => {}
+                _ if error.is_refusal() => {
                     if let Some(image) = self.find_fallback(std::slice::from_ref(auth)).await {
                         self.record_pull(auth.as_ref(), image.id, true).await;
                     }

@@ -35,7 +35,7 @@ impl PullKey {
 pub struct PullRecord {
     pub key: PullKey,
     pub image_id: String,
-    /// True if the last pull that reached the registry has failed.
+    /// True if the registry has refused the image since the last successful pull.
     pub is_refused: bool,
 }
 

@@ -75,7 +75,7 @@ pub(crate) async fn pull_image(
         None => reference::registry_endpoints(&reference, &images.registries.lock(), auth),
     };
     let previous_mirror = images.store.find_by_name(image_name).and_then(|record| record.mirror);
-    let mut is_refused = false;
+    let (mut is_refused, mut has_failed) = (false, false);
     for endpoint in endpoints {
         let host = endpoint.host.clone();
         // A mirror need not have every image, so only the mirror that has provided this image can refuse it.
@@ -84,10 +84,13 @@ pub(crate) async fn pull_image(
             Ok(image) => return Ok(image),
             Err(error) => error,
         };
-        is_refused |= can_refuse && !matches!(error, RuntimeError::RegistryUnreachable { .. });
+        is_refused |= can_refuse && error.is_refusal();
+        has_failed |= can_refuse && matches!(error, RuntimeError::PullFailed { .. });
         match error {
             RuntimeError::ImageNotFound { .. } => failures.push(format!("{host}: not found")),
-            RuntimeError::PullFailed { why, .. } | RuntimeError::RegistryUnreachable { why, .. } => {
+            RuntimeError::PullFailed { why, .. }
+            | RuntimeError::PullRefused { why, .. }
+            | RuntimeError::RegistryUnreachable { why, .. } => {
                 all_not_found = false;
                 failures.push(if why.starts_with(&host) { why } else { format!("{host}: {why}") });
             }
@@ -98,6 +101,8 @@ pub(crate) async fn pull_image(
     Err(if all_not_found {
         RuntimeError::ImageNotFound { reference }
     } else if is_refused {
+        RuntimeError::PullRefused { reference, why }
+    } else if has_failed {
         RuntimeError::PullFailed { reference, why }
     } else {
         RuntimeError::RegistryUnreachable { reference, why }
@@ -194,6 +199,9 @@ impl PullSession<'_> {
     fn to_runtime_error(&self, error: RegistryError) -> RuntimeError {
         match error {
             RegistryError::NotFound => RuntimeError::ImageNotFound { reference: self.image_name.to_owned() },
+            RegistryError::UnexpectedStatus { .. } if !error.is_outage() => {
+                RuntimeError::PullRefused { reference: self.image_name.to_owned(), why: error.to_string() }
+            }
             other => self.download_error(other.is_outage(), other),
         }
     }

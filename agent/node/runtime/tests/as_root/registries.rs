@@ -281,7 +281,7 @@ async fn private_images_require_credentials() {
         |password: &str| Some(RegistryAuth { username: "bramble".into(), password: password.into() });
     for auth in [None, registry_auth("guess")] {
         let error = node.runtime.pull_image(&name, auth, None).await.unwrap_err();
-        assert!(matches!(&error, RuntimeError::PullFailed { why, .. } if why.contains("401")), "{error}");
+        assert!(matches!(&error, RuntimeError::PullRefused { why, .. } if why.contains("401")), "{error}");
     }
     node.runtime.pull_image(&name, registry_auth("secret"), None).await.unwrap();
     node.clean_up().await;
@@ -479,6 +479,7 @@ async fn outage_of_a_registry_differs_from_a_refusal() {
             MockServer::start(move |_, _| http_response(status, &[("location", "/")], b"<html>")).await;
         let error = node.runtime.pull_image(&format!("{}/a:1", server.host), None, None).await.unwrap_err();
         assert_eq!(matches!(error, RuntimeError::RegistryUnreachable { .. }), is_outage, "{error}");
+        assert_eq!(error.is_refusal(), !is_outage, "{error}");
         assert_eq!(server.take_requests().len(), requests, "{error}");
     };
     let outages = [(200, true, 1), (302, true, 11), (429, true, 5), (503, true, 5), (511, true, 1)];
