@@ -18,6 +18,9 @@ const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 /// The size of a batch and the pause limit the processor time during a flood. The kernel drops the excess.
 const MAX_BATCH_PACKETS: usize = 1000;
 const BATCH_PAUSE: Duration = Duration::from_millis(250);
+/// Packets per second, summed over all interfaces. The socket would slow a transfer that fills a core by a tenth.
+const MAX_PACKET_RATE: f64 = 30_000.0;
+const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 const fn instruction(code: u32, operand: u32) -> SockFilter {
     SockFilter::new(code as u16, 0, 0, operand)
@@ -61,16 +64,52 @@ const FILTER: [SockFilter; 21] = {
     ]
 };
 
+/// Listens on all interfaces in the network namespace of the calling thread, except during bulk transfers.
 pub struct FlowCapture {
+    listener: Option<PacketListener>,
+}
+
+impl FlowCapture {
+    pub fn open() -> io::Result<Self> {
+        Ok(Self { listener: Some(PacketListener::open()?) })
+    }
+
+    /// Reads packets for `duration`, and returns the attempts whose outcome is known by then.
+    pub async fn observe_round(&mut self, duration: Duration) -> Vec<FlowAttempt> {
+        let (mut remaining, mut packets) = (duration, count_packets());
+        while !remaining.is_zero() {
+            let interval = remaining.min(LOAD_CHECK_INTERVAL);
+            remaining -= interval;
+            match &mut self.listener {
+                Some(listener) => tokio::time::timeout(interval, listener.read_packets()).await.unwrap_or(()),
+                None => tokio::time::sleep(interval).await,
+            }
+            let earlier_packets = std::mem::replace(&mut packets, count_packets());
+            if packets.saturating_sub(earlier_packets) as f64 <= MAX_PACKET_RATE * interval.as_secs_f64() {
+                self.listener = self.listener.take().or_else(|| PacketListener::open().ok());
+            } else if let Some(listener) = self.listener.take() {
+                // The kernel needs some milliseconds to close a packet socket.
+                sys::run_blocking(move || drop(listener)).await;
+            }
+        }
+        self.listener.as_mut().map(PacketListener::take_attempts).unwrap_or_default()
+    }
+}
+
+fn count_packets() -> u64 {
+    let interfaces = sys::InterfaceStats::read_all("/proc/thread-self".as_ref()).unwrap_or_default();
+    interfaces.iter().map(|interface| interface.received.packets + interface.transmitted.packets).sum()
+}
+
+struct PacketListener {
     socket: AsyncFd<OwnedFd>,
     tracker: AttemptTracker,
     /// True if the kernel has dropped packets in the previous round, whose last attempts are judged in this round.
     had_drops: bool,
 }
 
-impl FlowCapture {
-    /// Listens on all interfaces in the network namespace of the calling thread.
-    pub fn open() -> io::Result<Self> {
+impl PacketListener {
+    fn open() -> io::Result<Self> {
         let all_protocols = i32::from((libc::ETH_P_ALL as u16).to_be());
         let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(all_protocols.into()))?;
         socket.attach_filter(&FILTER)?;
@@ -81,9 +120,7 @@ impl FlowCapture {
         Ok(Self { socket, tracker: AttemptTracker::default(), had_drops: false })
     }
 
-    /// Reads packets for `duration`, and returns the attempts whose outcome is known by then.
-    pub async fn observe_round(&mut self, duration: Duration) -> Vec<FlowAttempt> {
-        let _ = tokio::time::timeout(duration, self.read_packets()).await;
+    fn take_attempts(&mut self) -> Vec<FlowAttempt> {
         let mut attempts = self.tracker.take_settled(Instant::now());
         let has_drops = self.take_drop_count() != Some(0);
         if std::mem::replace(&mut self.had_drops, has_drops) || has_drops {
@@ -138,6 +175,19 @@ mod as_root {
     use crate::attempts::AttemptKind::{Connection, Datagram, Lookup};
 
     #[tokio::test]
+    async fn capture_pauses_during_a_bulk_transfer() {
+        unshare(CloneFlags::CLONE_NEWNET).expect("root is needed");
+        let script = "ip link add v0 type veth peer name v1; ip link set v1 up; ip link set v0 up arp off; ip address add 10.9.0.1/24 dev v0";
+        assert!(std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success());
+        let (mut capture, socket) = (FlowCapture::open().unwrap(), UdpSocket::bind("10.9.0.1:0").unwrap());
+        let transfer = async { (0..9000).for_each(|_| drop(socket.send_to(b"data", "10.9.0.2:9"))) };
+        tokio::join!(capture.observe_round(Duration::from_millis(100)), transfer);
+        assert!(capture.listener.is_none());
+        capture.observe_round(Duration::from_millis(100)).await;
+        assert!(capture.listener.is_some());
+    }
+
+    #[tokio::test]
     async fn packets_of_the_kernel_show_each_outcome() {
         unshare(CloneFlags::CLONE_NEWNET).expect("root is needed");
         assert!(
@@ -154,7 +204,8 @@ mod as_root {
         server.send_to(b"id\x81\x03\0\x01\0\0\0\0\0\0", "127.0.0.1:9").unwrap();
 
         let mut attempts = capture.observe_round(Duration::from_secs(1)).await;
-        attempts.extend(capture.tracker.take_settled(Instant::now() + Duration::from_secs(60)));
+        attempts
+            .extend(capture.listener.unwrap().tracker.take_settled(Instant::now() + Duration::from_secs(60)));
         attempts.sort_by_key(|attempt| attempt.server.port());
         assert_eq!(
             Vec::from_iter(attempts.into_iter().map(|attempt| (attempt.kind, attempt.outcome))),
