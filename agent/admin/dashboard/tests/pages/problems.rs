@@ -69,7 +69,7 @@ async fn claim_needs_attention_until_it_is_bound_or_waits_for_a_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn service_without_ready_endpoints_needs_attention_unless_that_is_intended() {
+async fn service_without_ready_endpoints_is_listed_with_its_cause() {
     let dashboard = test_dashboard();
     for name in ["empty", "ready", "stopped", "stopped-db", "unready"] {
         dashboard.put("services", name, json!({"spec": {"selector": {"app": name}}}));
@@ -90,7 +90,9 @@ async fn service_without_ready_endpoints_needs_attention_unless_that_is_intended
         [
             "app: The Deployment has 0 of 1 ready replicas.",
             "unready: The Deployment has 0 of 1 ready replicas.",
-            "empty: The Service has no endpoints. Its selector matches no running pod."
+            "empty: The Service has no endpoints. Its selector matches no running pod.",
+            "stopped: The Deployment is scaled to zero, so the Service stopped does not answer.",
+            "stopped-db: The StatefulSet is scaled to zero, so the Service stopped-db does not answer.",
         ]
     );
 }
