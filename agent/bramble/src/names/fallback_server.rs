@@ -8,16 +8,17 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use network::NODE_DNS_ADDRESS;
 
-/// Returns the default gateway if one of the servers is this node. Servers with a loopback address do not count, because
-/// resolvers such as dnscrypt-proxy are there to keep queries from the router.
+/// Returns the default gateway if one of the servers is this node, and is down. Servers with a loopback address do not count,
+/// because resolvers such as dnscrypt-proxy are there to keep queries from the router.
 pub fn find_fallback_server(servers: &[IpAddr]) -> Option<IpAddr> {
     servers.iter().find(|server| !server.is_loopback() && is_local_address(**server))?;
     let gateway = parse_default_gateway(&read_to_string("/proc/net/route").ok()?)?.into();
-    (!servers.contains(&gateway)).then_some(gateway)
+    // The router must not overtake a running Pi-hole that is slow: the router blocks nothing, and lacks the local names.
+    (!servers.contains(&gateway) && !is_local_server_running()).then_some(gateway)
 }
 
 /// Whether a program on this node receives DNS queries from the network.
-pub fn is_local_server_running() -> bool {
+fn is_local_server_running() -> bool {
     ["/proc/net/udp", "/proc/net/udp6"].iter().flat_map(read_to_string).any(|table| has_dns_socket(&table))
 }
 

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::names::fallback_server::{find_fallback_server, is_local_server_running};
+use crate::names::fallback_server::find_fallback_server;
 
 pub const NODE_DNS_IP: Ipv4Addr = *network::NODE_DNS_ADDRESS.ip();
 const NODE_DNS_COMMENT: &str =
@@ -31,8 +31,7 @@ pub fn nameserver_addresses() -> Vec<SocketAddr> {
     // A program that writes the file can format the agent's own line in another way.
     let mut servers: Vec<IpAddr> =
         parse_nameservers(&read_without_agent()).filter(|ip| *ip != NODE_DNS_IP).collect();
-    // The router must not overtake a running Pi-hole that is slow: the router blocks nothing, and lacks the local names.
-    servers.extend(find_fallback_server(&servers).filter(|_| !is_local_server_running()));
+    servers.extend(find_fallback_server(&servers));
     servers.into_iter().map(|ip| SocketAddr::new(ip, 53)).collect()
 }
 
