@@ -203,11 +203,17 @@ fn find_disrupted_pods(
 ) -> BTreeMap<String, Time> {
     let disrupted_pods =
         budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
-    let is_active =
-        |name: &String| pods.iter().any(|p| p.metadata.name.as_ref() == Some(name) && pod::is_pod_active(p));
+    // A StatefulSet can replace the evicted pod before this reconcile, and the new pod has the same name.
+    let is_active = |name: &String, eviction_time: &Time| {
+        pods.iter().any(|p| {
+            p.metadata.name.as_ref() == Some(name)
+                && p.metadata.creation_timestamp.as_ref() <= Some(eviction_time)
+                && pod::is_pod_active(p)
+        })
+    };
     disrupted_pods
         .into_iter()
-        .filter(|(name, time)| is_active(name) && !remaining_eviction_time(time, cx).is_zero())
+        .filter(|(name, time)| is_active(name, time) && !remaining_eviction_time(time, cx).is_zero())
         .collect()
 }
 

@@ -61,8 +61,11 @@ fn evicted_pod_is_not_counted_as_healthy() {
     let status = reconciled_status(&sim).unwrap();
     sim.edit::<PodDisruptionBudget>("d", "b", |b| b["status"] = serde_json::to_value(&status).unwrap());
     assert!(reconciled_status(&sim).is_none(), "the status is up to date");
+    // The pod p1 was created after the eviction of an earlier pod with its name.
+    let (creation_time, earlier_time) = ("2026-01-01T00:00:00Z", "2025-12-31T23:59:59Z");
     sim.edit::<PodDisruptionBudget>("d", "b", |b| {
-        b["status"]["disruptedPods"] = json!({"p0": "1970-01-01T00:00:00Z", "gone": "1970-01-01T00:00:00Z"});
+        b["status"]["disruptedPods"] =
+            json!({"p0": creation_time, "p1": earlier_time, "gone": creation_time});
         b["status"]["disruptionsAllowed"] = json!(1);
     });
     let status = reconciled_status(&sim).unwrap();
