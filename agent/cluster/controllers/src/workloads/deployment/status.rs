@@ -145,8 +145,9 @@ fn progressing_condition(
     let has_new_template = has_started
         && current_condition.is_none_or(|c| {
             if c.status == "Unknown" {
-                // The conditions of a pause name no template.
-                return old_replicas(new_status) > old_replicas(old_status);
+                // The conditions of a pause name no template. Unlike scaling, a new template turns updated pods into old pods.
+                return old_replicas(new_status) > old_replicas(old_status)
+                    && new_status.updated_replicas < old_status.updated_replicas;
             }
             !c.message.as_ref().is_some_and(|message| message.starts_with(&subject))
         });

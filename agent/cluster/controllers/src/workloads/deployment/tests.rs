@@ -406,6 +406,17 @@ fn scaling_and_pausing_are_no_progress() {
 }
 
 #[test]
+fn more_old_pods_after_a_pause_are_no_progress() {
+    let mut fixture = DeploymentFixture::new(deployment_with_strategy(4, &rolling_update_strategy(0, 1)));
+    fixture.complete_rollout();
+    fixture.edit_spec("template", template_with_version(2));
+    fixture.edit_spec("paused", json!(true));
+    fixture.edit_spec("paused", json!(false));
+    fixture.edit_spec("replicas", json!(6));
+    assert_eq!(fixture.condition("Progressing"), "Unknown DeploymentResumed");
+}
+
+#[test]
 fn exceeded_deadline_outlasts_a_pause_but_not_a_correction() {
     for strategy in [rolling_update_strategy(1, 0), json!({"type": "Recreate"})] {
         let mut fixture = DeploymentFixture::new(deployment_with_strategy(1, &strategy));
