@@ -161,7 +161,7 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from two other minutes, and has no goal, because each line is written at once. The cards are synced every 30 s, which
+    The last row is from two other minutes. It has no goal, because logs are not buffered. The cards are synced every 30 s, which
     stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
 
     The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal**, which is
