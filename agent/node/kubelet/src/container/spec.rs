@@ -57,6 +57,7 @@ pub struct ContainerSpecInput<'a> {
     /// Images that the container mounts as volumes, by volume name.
     pub volume_images: &'a BTreeMap<String, Image>,
     pub sandbox: PodSandbox,
+    pub hostname: String,
     pub env_vars: Vec<(String, String)>,
     pub pod_dir: &'a PodDir,
     pub log_path: PathBuf,
@@ -131,7 +132,7 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
         host_pid: spec.host_pid == Some(true),
         pid_of: input.pid_namespace_target,
         args,
-        env: merge_env(&merge_env(&input.image.env, &input.devices.env_vars), &input.env_vars),
+        env: merge_env(&merge_env(&default_env(&input), &input.devices.env_vars), &input.env_vars),
         working_dir: working_dir.unwrap_or_else(|| input.image.working_dir.clone()),
         user: container_user(&container_context, &pod_context, input.image)?,
         supplemental_groups: supplemental_groups(&pod_context),
@@ -198,6 +199,15 @@ fn container_labels(
         (label::POD_CGROUP_LABEL, cgroup.to_owned()),
     ];
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+/// As with containerd, an image can replace the variable `HOSTNAME`.
+fn default_env(input: &ContainerSpecInput<'_>) -> Vec<String> {
+    let mut env = input.image.env.clone();
+    if !env.iter().any(|entry| entry.starts_with("HOSTNAME=")) {
+        env.push(format!("HOSTNAME={}", input.hostname));
+    }
+    env
 }
 
 fn merge_env(image_env: &[String], vars: &[(String, String)]) -> Vec<String> {
@@ -416,6 +426,7 @@ mod tests {
         let result = build_container_spec(ContainerSpecInput {
             pod: &pod,
             container: &container,
+            hostname: "p".into(),
             attempt: 2,
             container_id: "c1",
             image,
@@ -447,7 +458,7 @@ mod tests {
         });
         let container_spec = build_test_spec(spec, &test_image("")).unwrap();
         assert_eq!(container_spec.args, ["/app", "own"]);
-        assert_eq!(container_spec.env, ["PATH=/bin", "A=own"]);
+        assert_eq!(container_spec.env, ["PATH=/bin", "HOSTNAME=p", "A=own"]);
         assert_eq!(
             (container_spec.user.as_str(), container_spec.supplemental_groups.as_slice()),
             ("5", &[7][..])

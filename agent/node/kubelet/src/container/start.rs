@@ -75,6 +75,13 @@ pub enum PodSandboxError {
     WriteFile { name: &'static str, source: io::Error },
 }
 
+fn sandbox_hostname(node: &LocalNode, pod: &Pod) -> Result<String, HostnameTooLong> {
+    if pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
+        return Ok(node.config.hostname.clone());
+    }
+    files::kernel_hostname(pod, &node.config.cluster_domain)
+}
+
 /// Creates the pod's sandbox, connects it to the pod network and writes the pod's /etc/hosts, /etc/hostname
 /// and /etc/resolv.conf.
 pub async fn create_pod_sandbox(
@@ -86,11 +93,7 @@ pub async fn create_pod_sandbox(
     let uid = pod.uid().unwrap_or_default();
     let host_network = spec.host_network == Some(true);
     files::check_hostname_override(spec)?;
-    let hostname = if host_network {
-        node.config.hostname.clone()
-    } else {
-        files::kernel_hostname(pod, &node.config.cluster_domain)?
-    };
+    let hostname = sandbox_hostname(node, pod)?;
     let sandbox_spec = PodSandboxSpec {
         pod_uid: uid.clone(),
         hostname: hostname.clone(),
@@ -149,6 +152,8 @@ fn write_etc_files(
 /// Why a container's settings cannot be applied. Users see the text as `CreateContainerConfigError`.
 #[derive(Debug, thiserror::Error)]
 enum ContainerConfigError {
+    #[error(transparent)]
+    Hostname(#[from] HostnameTooLong),
     #[error(transparent)]
     Environment(#[from] EnvironmentError),
     #[error(transparent)]
@@ -275,6 +280,7 @@ async fn prepare_container(
     if job.attempt == 0 {
         security::check_runtime_class(&job.node.client, &job.pod).await?;
     }
+    let hostname = sandbox_hostname(&job.node, &job.pod)?;
     let env_vars = make_container_environment(job).await?;
     let create_files = {
         let (job, id) = (job.clone(), id.to_owned());
@@ -294,6 +300,7 @@ async fn prepare_container(
                 image: &image,
                 volume_images: &volume_images,
                 sandbox: job.sandbox.clone(),
+                hostname,
                 env_vars,
                 pod_dir: &job.pod_dir,
                 log_path: job.log_path(),

@@ -50,6 +50,6 @@ async fn container_waits_for_the_file_of_its_variable() {
     harness.wait_until_pod_ready().await;
     let id = harness.runtime.running_container_id("c").unwrap();
     let spec = harness.runtime.lock_state().container_specs[&id].clone();
-    assert_eq!(spec.env, ["GREETING=hello"]);
+    assert_eq!(spec.env, ["HOSTNAME=p", "GREETING=hello"]);
     assert_eq!(spec.args, ["/entry", "hello"]);
 }
