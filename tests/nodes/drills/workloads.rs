@@ -18,6 +18,8 @@ drills! {
         wrong_liveness_probe => [PodsFail],
         occasional_crash => [PodsFail],
         stalled_rollout => [PodsFail],
+        released_volume => [ClaimUnbound],
+        memory_limit_with_wrong_unit => [PodsFail],
         paused_rollout => [Suspended],
         stuck_stateful_set => [PodsFail],
         held_back_stateful_set => [Suspended],
@@ -106,6 +108,27 @@ fn stalled_rollout(drill: &mut DrillRun<'_>) {
     drill.run(r#"kubectl patch deployment app -p '{"spec": {"strategy": {"type": "RollingUpdate"}}}'"#);
     break_container(drill, json!({"readinessProbe": {"tcpSocket": {"port": 81}}}));
     drill.repair_risk();
+}
+
+/// The owner installs the application again, with a claim that names its retained volume.
+fn released_volume(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume());
+    let volume = drill.run("kubectl get pvc data -o jsonpath={.spec.volumeName}");
+    let retain = json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}});
+    drill.run(&format!("kubectl patch pv {volume} -p '{retain}'"));
+    drill.run("kubectl scale deployment app --replicas=0; kubectl delete pvc data");
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}, "volumeName": volume}});
+    drill.apply(&claim.to_string());
+    drill.run("kubectl scale deployment app --replicas=1");
+    drill.repair();
+}
+
+fn memory_limit_with_wrong_unit(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default());
+    break_container(drill, json!({"resources": {"limits": {"memory": "128m"}}}));
+    let problems = format!("{:?}", drill.repair());
+    assert!(problems.contains("limit of 128m"), "{problems}");
 }
 
 fn paused_rollout(drill: &mut DrillRun<'_>) {

@@ -178,7 +178,7 @@ fn describe_failure(node: &str, mount: &RunningMount, failure: MountFailure) -> 
         MountFailure::Unresponsive => ("does not answer", Down),
         MountFailure::Failing => ("has lost its disk or share, or returns errors", Down),
         MountFailure::ReadOnly => ("is mounted for writing, but its file system is read-only", Down),
-        MountFailure::Full => ("is full", AtRisk),
+        MountFailure::Full => ("is full, or has no inodes left", AtRisk),
     };
     remedy = match failure {
         MountFailure::OutdatedFile => remedy,
@@ -213,7 +213,7 @@ fn describe_failure(node: &str, mount: &RunningMount, failure: MountFailure) -> 
     remedy = match failure {
         MountFailure::Full => remedy,
         _ if mount.has_controller => {
-            remedy.run("When the source is in order, replace the pod", fault.kubectl_command("delete", "pod"))
+            remedy.run("If the problem stays when the source is in order, replace the pod, which clears its `emptyDir` volumes", fault.kubectl_command("delete", "pod"))
         }
         _ => remedy.correct_object(
             "When the source is in order, create the pod again from its manifest",

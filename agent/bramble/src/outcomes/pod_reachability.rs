@@ -49,6 +49,9 @@ enum PeerState {
     BehindFirewall(Instant),
     /// Nothing could be tested since this time.
     Silent(Instant),
+    /// The kubelet's port does not answer. The node may still forward the packets of pods.
+    Unanswering,
+    /// This node has no route or no key for the other node.
     Unreachable,
     /// Probe pods have lost all packets, or the large packets.
     LosesPackets(PodPathProbe),
@@ -83,7 +86,10 @@ impl PodReachability {
                 };
                 states.insert(peer.name.clone(), state);
             }
-            reporter.set(describe_fault(&self.node_name, &states));
+            let fault = describe_fault(&self.node_name, &states);
+            reporter.set(
+                fault.or_else(|| describe_unanswering_node(&self.node_name, self.kubelet_port, &states)),
+            );
         }
     }
 
@@ -104,7 +110,7 @@ impl PodReachability {
             {
                 state
             }
-            (NodeAnswer::Nowhere, _) => PeerState::Unreachable,
+            (NodeAnswer::Nowhere, _) => PeerState::Unanswering,
             (NodeAnswer::AtNodeAddress, Some(earlier)) => match self.probe_peer(peer).await {
                 Some(PeerState::Reachable)
                     if !matches!(self.connect_to(peer).await, NodeAnswer::InPodNetwork) =>
@@ -151,6 +157,30 @@ fn exchange_datagram(source: Ipv4Addr, target: Ipv4Addr, length: usize) -> io::R
     socket.connect((target, DISCARD_PORT))?;
     socket.send(&vec![0; length])?;
     socket.recv(&mut [0])
+}
+
+fn describe_unanswering_node(
+    node: &str,
+    port: u16,
+    states: &BTreeMap<String, PeerState>,
+) -> Option<ObjectFault> {
+    let (peer, _) = states.iter().find(|(_, state)| **state == PeerState::Unanswering)?;
+    let step = format!(
+        "If {peer} has a firewall, let it accept the other nodes, the interfaces `bram*` and the ports of your sites. \
+         Otherwise check the routes, the VPNs and the network between {node} and {peer}"
+    );
+    let remedy = Remedy::new()
+        .inspect("Test each path", "kube-config check")
+        .physical(step, PhysicalTask::CheckNetwork);
+    let explanation = format!(
+        "Connections from {node} to port {port} of {peer} get no answer, although the nodes are ready. \
+         The logs, sites and pods of {peer} may be unreachable."
+    );
+    Some(
+        ObjectFault::of_cluster(ProblemKind::PodsUnreachable)
+            .with_explanation(explanation)
+            .with_remedy(remedy.on_node(peer)),
+    )
 }
 
 /// The fault belongs to the cluster, because both ends of a path report it, and neither knows which end is broken.

@@ -101,7 +101,9 @@ pub async fn report_agent_restarts(node: String, registry: ObjectFaultRegistry) 
     let reporter = registry.add_reporter(Duration::ZERO).judging(&[ProblemKind::ProcessRestarts]);
     let fault = match run.unclean_boot_id {
         Some(_) => {
-            let text = format!("Check the power supply of {node}, because the whole machine has restarted");
+            let text = format!(
+                "The whole machine has restarted. Unless you switched it off, check the power supply and the temperature of {node}"
+            );
             describe_fault(&node, "agent", Remedy::new().physical(text, PhysicalTask::ReplacePowerSupply))
         }
         None => describe_fault(&node, "agent", Remedy::new()),

@@ -32,7 +32,7 @@ pub(crate) fn describe_lookup(
     } else if server != topology.cluster_dns && (is_unanswered || service_name.is_some()) {
         let policy = if pod.has_host_network() { "ClusterFirstWithHostNet" } else { "ClusterFirst" };
         let text = format!(
-            "To use cluster DNS, set `dnsPolicy: {policy}`, and remove other name servers from `dnsConfig` and from the application"
+            "Unless the pod needs that server for a VPN or a filter, set `dnsPolicy: {policy}`, and remove other name servers from `dnsConfig` and from the application"
         );
         let result = if is_unanswered { "gets no answer" } else { "gets no address for a name" };
         let steps = correct(workload, text).physical(
@@ -194,7 +194,7 @@ fn explain_port(port: &ServedPort, attempt: &FlowAttempt, topology: &NodeTopolog
             );
         }
         let text = format!(
-            "If a NetworkPolicy, `loadBalancerSourceRanges` or the traffic policy `Local` excludes the clients of the {kind} {name}, admit them. \
+            "If a NetworkPolicy, `loadBalancerSourceRanges` or the traffic policy `Local` excludes the clients of the {kind} {name}, admit the clients that should have access. \
              Otherwise check that the server listens at the endpoint's port"
         );
         let steps = steps.followed_by(inspect_policies("")).followed_by(correct(owner, text));

@@ -76,7 +76,7 @@ pub fn diagnose_node(node: &Node, is_upgrading: bool) -> Option<Diagnosis> {
     let (symptom, consequence, remedy) = match trouble {
         NodeTrouble::Silent if is_upgrading => (
             "has not returned from its upgrade yet",
-            "so its pods do not run",
+            "so its pods count as stopped",
             Remedy::new().physical(POWER_CYCLE_STEP, PhysicalTask::PowerCycle),
         ),
         NodeTrouble::Silent => (
@@ -97,13 +97,13 @@ pub fn diagnose_node(node: &Node, is_upgrading: bool) -> Option<Diagnosis> {
             "and evicts pods",
             Remedy::new()
                 .inspect("See which pods use the most memory", "kubectl top pods -A --sort-by=memory")
-                .advise("Stop such a pod, or set its `resources.limits.memory`"),
+                .advise("Stop or move an application of this node. If a pod leaks memory, set its `resources.limits.memory` above its usual need"),
         ),
         NodeTrouble::DiskPressure => (
             "has little free disk space",
             "and evicts pods",
             Remedy::new().inspect("See the size of each volume", "kube-config volume ls").physical(
-                format!("Delete files on {name} that you do not need"),
+                format!("Delete your own files on {name} that you no longer need. Leave the agent's files alone"),
                 PhysicalTask::FreeDiskSpace,
             ),
         ),
@@ -210,7 +210,12 @@ pub fn plan_recovery(claims: &[StrandedClaim]) -> Remedy {
     let mut remedy = Remedy::new();
     for (source, command) in recoveries.into_iter().chain(restores).take(MAX_NAMED_CLAIMS) {
         remedy = match remedy.is_empty() {
-            true => remedy.run(format!("If the node does not return, continue with {source}"), command),
+            true => remedy.run(
+                format!(
+                    "If the node cannot be repaired, give up the later changes, and continue with {source}"
+                ),
+                command,
+            ),
             false => remedy.then_run(format!("Then continue with {source}"), command),
         };
     }

@@ -45,13 +45,23 @@ pub fn diagnose_failed_creation(workload: &ObjectKey, message: &str) -> Diagnosi
         .with_detail(message)
 }
 
-pub fn diagnose_unbound_claim(claim: &ObjectKey) -> Diagnosis {
-    let correction = "If no class or volume fits, create the claim again with another `storageClassName`, `accessModes` or size";
-    let remedy = claim
-        .describe_step()
-        .inspect("See the storage classes and volumes", "kubectl get storageclasses,pv")
-        .correct_object(correction, &claim.kind, &claim.namespace, &claim.name);
-    Diagnosis::new("The PersistentVolumeClaim has no volume.", remedy)
+/// `released_volumes` have belonged to earlier claims of the same name.
+pub fn diagnose_unbound_claim(claim: &ObjectKey, released_volumes: &[&str]) -> Diagnosis {
+    let mut explanation = "The PersistentVolumeClaim has no volume.".to_owned();
+    let mut remedy =
+        claim.describe_step().inspect("See the storage classes and volumes", "kubectl get storageclasses,pv");
+    if let [volume] = released_volumes {
+        explanation =
+            format!("{explanation} The volume {volume} of an earlier claim with this name is Released.");
+        let reserve = RemedyCommand::new("kubectl patch pv").arg(volume).arg("-p");
+        remedy = remedy.run(
+            "To continue with its data, reserve that volume for the claim",
+            reserve.arg(r#"{"spec":{"claimRef":{"uid":null}}}"#),
+        );
+    }
+    let correction = "An existing volume has to be Available, and to fit the claim's `storageClassName`, `accessModes` and size. \
+                      Another class gives a new, empty volume. If the claim is wrong, create it again";
+    Diagnosis::new(explanation, remedy.correct_object(correction, &claim.kind, &claim.namespace, &claim.name))
         .with_headline(format!("The claim {claim} has no volume"))
 }
 

@@ -7,6 +7,7 @@ use api_client::pod::{assigned_node, pod_phase};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
 use machine_monitor::{PhysicalTask, Remedy};
 use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
+use resources::values::quantity::ResourceQuantity;
 
 use crate::text::{sanitize_message, sanitize_name};
 pub use image::diagnose_pull_failure;
@@ -109,8 +110,9 @@ fn diagnose_failed_pod(pod: &Pod, status: &PodStatus) -> PodFailure {
             PodFailure::new("The node stopped the pod.")
         }
         reason if reason.starts_with("OutOf") => {
-            PodFailure::new("The node had no room for the pod when it arrived.")
-                .with_correction("Lower `resources.requests`")
+            PodFailure::new("The node had no room for the pod when it arrived.").with_correction(
+                "Stop other pods of the node. If the program needs less, lower `resources.requests`",
+            )
         }
         _ => match container_statuses(status).find_map(|container| diagnose_container(pod, container)) {
             Some(failure) => return failure,
@@ -192,7 +194,7 @@ fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailu
             (rest.split_once("\" not found")?.0, "does not exist", "Create")
         };
         let name = sanitize_name(Some(name).filter(is_name)?);
-        let step = format!("{action} the {kind} {name} in the namespace {namespace}");
+        let step = format!("{action} the {kind} {name} in the namespace {namespace}. If the application already has data, use the previous values");
         let steps = Remedy::new().correct_object(step, kind, namespace, &name);
         Some(PodFailure::new(format!("The {kind} {name} {fault}.")).with_steps(steps))
     });
@@ -203,6 +205,12 @@ fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailu
 pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStateTerminated) -> PodFailure {
     let (name, reason) = (&container.name, end.reason.as_deref().unwrap_or_default());
     let failure = match (reason, memory_limit(pod, name)) {
+        ("StartError" | "ContainerCannotRun", Some(limit)) if is_below_minimum(limit) => {
+            return PodFailure::new(format!(
+                "The container {name} cannot start with its memory limit of {limit}."
+            ))
+            .with_correction("Give `resources.limits.memory` the unit `Mi` or `Gi`");
+        }
         // Only with these reasons is the message from the kubelet. Other messages can be the end of the log.
         ("StartError" | "ContainerCannotRun", _) => {
             return PodFailure::new(format!("The program of the container {name} cannot be started."))
@@ -233,6 +241,11 @@ fn has_ended_at_once(end: &ContainerStateTerminated) -> bool {
     times.is_some_and(|(start, finish)| finish.0.duration_since(start.0).as_secs() <= 3)
 }
 
+/// No container starts with less than 64 KiB. Such a limit lacks its unit, or has `m`, which means thousandths of a byte.
+fn is_below_minimum(memory_limit: &str) -> bool {
+    ResourceQuantity::parse(memory_limit).is_ok_and(|bytes| (1..64 << 10).contains(&bytes.value()))
+}
+
 fn memory_limit<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let spec = pod.spec.as_ref()?;
     let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -256,7 +269,7 @@ pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Opt
         "FailedMount" if message.contains("hostPath type check failed") => {
             PodFailure::new("A hostPath of the pod is missing on its node, or has another type.")
                 .with_steps(Remedy::new().physical(
-                    "If the path belongs to a disk or a device, connect it",
+                    "If the path belongs to a disk, a share or a device, connect and mount it. Do not create an empty directory in place of your data",
                     PhysicalTask::ReconnectDisk,
                 ))
                 .with_correction("Check `hostPath` and `nodeSelector`")

@@ -6,10 +6,14 @@ use resources::rules::storage::{bound_volume_name, requested_storage_bytes, stor
 use volume_rules::{LocalVolume, TEST_RESTORE_TIME_ANNOTATION, read_backup_time};
 
 use super::{KindAvailability, TableRow};
+use crate::object_key::ObjectKey;
 use crate::text::sanitize_optional_name;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeRow {
+    pub(crate) name: String,
+    /// `None` unless the volume is released.
+    pub(crate) deleted_claim: Option<ObjectKey>,
     /// `None` unless the volume is bound.
     pub claim: Option<ClaimRow>,
     /// Empty unless Bramble has provisioned the volume.
@@ -31,17 +35,24 @@ impl TableRow for VolumeRow {
     type Object = PersistentVolume;
 
     fn new(volume: &PersistentVolume) -> Self {
-        let is_bound = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+        let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+        let name = sanitize_optional_name(volume.metadata.name.as_deref());
         let spec = volume.spec.as_ref();
-        let claim = spec.and_then(|spec| spec.claim_ref.as_ref()).filter(|_| is_bound);
+        let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
         let local = LocalVolume::parse(volume);
         let copied = local.as_ref().filter(|local| local.copy_interval.is_some());
         Self {
-            claim: claim.map(|claim| ClaimRow {
+            name: name.clone(),
+            deleted_claim: claim.filter(|_| phase == Some("Released")).map(|claim| {
+                let [namespace, name] =
+                    [&claim.namespace, &claim.name].map(|part| sanitize_optional_name(part.as_deref()));
+                ObjectKey::claim(&namespace, &name)
+            }),
+            claim: claim.filter(|_| phase == Some("Bound")).map(|claim| ClaimRow {
                 namespace: sanitize_optional_name(claim.namespace.as_deref()),
                 name: sanitize_optional_name(claim.name.as_deref()),
                 phase: "Bound".to_owned(),
-                volume_name: sanitize_optional_name(volume.metadata.name.as_deref()),
+                volume_name: name,
                 size_bytes: storage_bytes(spec.and_then(|spec| spec.capacity.as_ref())).unsigned_abs(),
             }),
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),

@@ -35,8 +35,10 @@ pub(super) fn add_claim_problems(problems: &mut ProblemCollector, sources: &Prob
         let diagnosis = if claim.phase == "Lost" {
             diagnose_lost_claim(&key)
         } else if has_failed || cache.pods_waiting_for_claim(claim).any(is_blocked_by_claim) {
-            let diagnosis =
-                diagnose_unbound_claim(&key).with_detail(event.map_or("", |event| &event.message));
+            let volumes = cache.volumes.rows().filter(|volume| volume.deleted_claim.as_ref() == Some(&key));
+            let released_volumes = Vec::from_iter(volumes.map(|volume| volume.name.as_str()));
+            let diagnosis = diagnose_unbound_claim(&key, &released_volumes)
+                .with_detail(event.map_or("", |event| &event.message));
             // Without a pod, only the event shows the failure.
             Diagnosis { is_expiring: cache.pods_waiting_for_claim(claim).next().is_none(), ..diagnosis }
         } else {

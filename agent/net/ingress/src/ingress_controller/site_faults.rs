@@ -184,7 +184,7 @@ fn find_unserved_sites(routes: &RouteObjects, now: Timestamp) -> Vec<ObjectFault
             && routes.classes.iter().all(|known| known.metadata.name.as_deref() != Some(class))
         {
             let effect = "has no address, and names a class that does not exist";
-            let remedy = "Set its ingressClassName to bramble, or install the controller of that class.";
+            let remedy = "Install the controller of that class. If all visitors of your other sites may see this site, you can set its ingressClassName to bramble instead.";
             faults.push(describe_fault(
                 &object_reference(&**ingress),
                 ProblemKind::SiteRefused,

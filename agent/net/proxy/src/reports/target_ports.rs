@@ -144,12 +144,14 @@ fn find_fault(target: &LocalTarget, refused_ports: &[&TargetPort]) -> Option<Obj
             "The targetPort of port {service_port} of the Service {name} is a name that its pods do not declare."
         ),
     };
-    let correction =
-        format!("Set the targetPort of the Service {name} to the port on which the application listens");
+    let correction = format!(
+        "If the pod {} should not get this traffic, narrow the selector of the Service {name}. Otherwise set its targetPort to the port on which the application listens",
+        target.pod
+    );
     let remedy = Remedy::new()
         .inspect("See whether the application has started, and where it listens", logs_command(target))
         .correct_object(correction, "Service", namespace, name)
-        .advise("If the port is right, let the application listen on all addresses instead of 127.0.0.1");
+        .advise("If the port is right and no proxy in the pod protects the application, let the application listen on all addresses instead of 127.0.0.1");
     let detail = format!("the pod {} declares the TCP ports {:?}", target.pod, target.declared_ports);
     Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
 }

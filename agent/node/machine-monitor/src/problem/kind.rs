@@ -112,7 +112,7 @@ problem_kinds! {
 
     // Volumes
     VolumeFillsUp = "VolumeFillsUp", AtRisk, NO_COMMAND;
-    ClaimUnbound = "Unbound", Down, NO_COMMAND;
+    ClaimUnbound = "Unbound", Down, COMMAND;
     CopyDamaged = "CopyDamaged", AtRisk, COMMAND;
     CopyFailed = "CopyFailed", AtRisk, NO_COMMAND;
     CopyHasNoNode = "CopyHasNoNode", AtRisk, COMMAND;

@@ -28,7 +28,7 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     NodeRejection {
         texts: &["Insufficient memory"],
         predicate: "does not have as much free memory as the pod requests",
-        correction: "Lower `resources.requests.memory`",
+        correction: "Bring back a missing node, or stop other pods. If the program needs less, lower `resources.requests.memory`",
     },
     NodeRejection {
         texts: &["Insufficient cpu"],
@@ -88,7 +88,7 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     NodeRejection {
         texts: &[WRONG_LABELS],
         predicate: "lacks the labels that the pod requires",
-        correction: "Label a node, or correct `nodeSelector` and `affinity`",
+        correction: "The files of a `hostPath` do not move with the pod. Label the node that the pod needs, or correct `nodeSelector` and `affinity`",
     },
     NodeRejection {
         texts: &[VOLUME_CONFLICT],
@@ -107,7 +107,7 @@ pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
     } else if contains_any(&["persistentvolumeclaim \""]) {
         PodFailure::new("The pod uses a PersistentVolumeClaim that does not exist, is being deleted or has lost its volume.")
             .with_steps(Remedy::new().inspect("See the claims, and the data of deleted claims", "kube-config volume ls"))
-            .with_correction("Create the claim if it is new, or correct `claimName`")
+            .with_correction("If the claim had data, recover that data, because a new claim starts empty. Otherwise create the claim, or correct `claimName`")
     } else if contains_any(&["unbound immediate", "persistent volumes to bind", "could not create a volume"])
     {
         PodFailure::new("The pod's PersistentVolumeClaim has no volume.")
