@@ -15,6 +15,7 @@ const LIST_SERVICES: &str = "kubectl get services --all-namespaces";
 pub(crate) fn describe_lookup(
     pod: &ClientPod,
     host: &str,
+    has_resolved: bool,
     attempt: &FlowAttempt,
     topology: &NodeTopology,
 ) -> ObjectFault {
@@ -41,7 +42,7 @@ pub(crate) fn describe_lookup(
         );
         (format!("It asks the name server {server} instead of cluster DNS, and {result}."), steps)
     } else {
-        explain_unknown_name(workload, service_name, topology)
+        explain_unknown_name(workload, service_name, has_resolved, topology)
     };
     let remedy = inspect_log(pod)
         .followed_by(steps)
@@ -57,6 +58,7 @@ pub(crate) fn describe_lookup(
 fn explain_unknown_name(
     workload: &FlowOwner,
     service_name: Option<&str>,
+    has_resolved: bool,
     topology: &NodeTopology,
 ) -> (String, Remedy) {
     let correction = correct(workload, "If the name is wrong, correct it in the application's settings");
@@ -72,20 +74,23 @@ fn explain_unknown_name(
     let namespaces: BTreeSet<&str> = services.map(|port| port.owner.namespace.as_str()).collect();
     let full_names =
         namespaces.iter().take(MAX_NAMED_NAMESPACES).map(|namespace| format!("{label}.{namespace}"));
-    let (fact, steps) = if namespaces.is_empty() {
+    // If the name has resolved for this pod before, its Service is gone, and its namesakes belong to other applications.
+    let (fact, steps) = if has_resolved || namespaces.is_empty() {
         ("A name in the cluster does not resolve.".to_owned(), correction)
     } else {
         let names = Vec::from_iter(full_names).join(" or ");
-        let text =
-            format!("If the application means a Service in another namespace, use a name such as {names}");
+        let text = format!(
+            "Only if the application's own server is in another namespace, use its full name, such as {names}. \
+             A Service with the same name can belong to another application, and has other data"
+        );
         (
             format!("The name {label} has no address in the namespace where the application looks for it."),
             correct(workload, text),
         )
     };
-    let steps = Remedy::new().inspect("Compare the name with the Services", LIST_SERVICES).followed_by(steps).advise(
-        "If the name is right, create its Service. A headless Service needs a ready pod, and an `externalName` has to resolve",
-    );
+    let steps = Remedy::new().inspect("Compare the name with the Services", LIST_SERVICES).advise(
+        "If the application's Service is missing, apply its manifest. A headless Service needs a ready pod, and an `externalName` has to resolve",
+    ).followed_by(steps);
     (fact, steps)
 }
 

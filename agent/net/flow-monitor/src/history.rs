@@ -276,6 +276,7 @@ impl OwnerHistory {
     fn list_faults(&self, owner: &FlowOwner, round: u32, topology: &NodeTopology) -> Vec<ObjectFault> {
         let describe = |(target, history): (&FlowTarget, &TargetHistory)| {
             let FailureStreak { attempt, instance, .. } = history.lasting_streak()?;
+            let was_served = history.last_served_client == Some(attempt.client);
             let fault = if let FlowInstance::Pod(name) = instance {
                 let pods = topology.pods.iter().filter(|pod| pod.workload == *owner);
                 let pod = pods.max_by_key(|pod| pod.name() == name)?;
@@ -291,15 +292,14 @@ impl OwnerHistory {
                     has_worked: history.last_success.is_some(),
                 };
                 match &attempt.kind {
-                    AttemptKind::Lookup(name) => {
-                        need.is_name_needed(name).then(|| describe_lookup(pod, name, attempt, topology))?
-                    }
+                    AttemptKind::Lookup(name) => need
+                        .is_name_needed(name)
+                        .then(|| describe_lookup(pod, name, was_served, attempt, topology))?,
                     _ => need
                         .is_address_needed(self.last_connection.is_some())
                         .then(|| describe_connection(pod, attempt, topology))?,
                 }
             } else {
-                let was_served = history.last_served_client == Some(attempt.client);
                 describe_clients(find_port_of_client(attempt, topology)?, attempt, was_served, topology)
             };
             Some(fault.expiring_if(round - history.last_round > FlowHistory::MAX_IDLE_ROUNDS / 2))

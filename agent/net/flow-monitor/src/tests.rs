@@ -76,6 +76,15 @@ fn explain(attempts: &[FlowAttempt]) -> String {
 }
 
 #[test]
+fn client_of_a_deleted_service_is_not_sent_to_another_namespace() {
+    let mut history = FlowHistory::default();
+    let mut faults = history.add_round(&[query("db.shop.svc.cluster.local", Works)], &topology());
+    (0..10).for_each(|_| faults = history.add_round(&search("db", NoSuchName), &topology()));
+    let remedy = faults[0].remedy().to_string();
+    assert!(remedy.contains("apply its manifest") && !remedy.contains("db.data"), "{remedy}");
+}
+
+#[test]
 fn lasting_failures_are_explained() {
     let own_server = FlowAttempt { server: "192.168.1.9:53".parse().unwrap(), ..query("db", Unanswered) };
     for (attempts, expected) in [

@@ -83,10 +83,11 @@ fn node_start_time(pod: &PodRow, cache: &ClusterCache) -> ObjectTime {
     cache.nodes.get("", &pod.node_name).map(|node| node.ready_transition_time).unwrap_or_default()
 }
 
-/// A server that answers its probe with a client error has started, so waiting does not help.
+/// Waiting does not help if a server answers its probe with a client error, or if the probe's program is missing.
 fn is_probe_refused(pod: &PodRow, events: &EventIndex<'_>) -> bool {
     let event = events.of_pod(pod).find(|event| event.reason == "Unhealthy");
-    event.is_some_and(|event| event.message.contains("HTTP probe failed with statuscode: 4"))
+    let signs = ["HTTP probe failed with statuscode: 4", "executable file not found"];
+    event.is_some_and(|event| signs.iter().any(|sign| event.message.contains(sign)))
 }
 
 /// How long a container may run without being ready, according to its manifest. An extreme delay is probably a mistake.
