@@ -132,7 +132,7 @@ fn status_page_explains_problems_and_shows_machines() {
     cluster.wait_for_waiting_reason("crashing", "CrashLoopBackOff");
     for (pod, explanation, next_step) in [
         ("unknown", "The image or its tag does not exist", "Correct <code>image:</code>"),
-        ("greedy", "as much free memory as the pod requests", "Lower <code>resources.requests.memory</code>"),
+        ("greedy", "as much free memory as the pod requests", "lower <code>resources.requests.memory</code>"),
         ("unbound", "PersistentVolumeClaim has no volume.", "kubectl -n problems describe "),
         ("crashing", "The program ended with exit code 3.", "kubectl -n problems logs crashing"),
     ] {
