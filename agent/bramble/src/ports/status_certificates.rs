@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
-use certificate_rules::{
-    CERTIFICATES_NAMESPACE, PUBLISHED_KEY, PUBLISHED_NAME, PublishedCertificates, STATUS_PAGE_SECRET,
-};
+use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_NAME, PublishedCertificates, STATUS_PAGE_SECRET};
 use cluster::pki::{self, CertificateAndKey};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -68,8 +66,7 @@ impl StatusCertificates {
             .store_in(&store)
             .boxed();
         while changes.next().await.is_some() {
-            let parse =
-                |map: Arc<ConfigMap>| serde_json::from_str(map.data.as_ref()?.get(PUBLISHED_KEY)?).ok();
+            let parse = |map: Arc<ConfigMap>| PublishedCertificates::parse(map.data.as_ref()?).ok();
             self.published.send_replace(store.state().pop().and_then(parse));
         }
     }

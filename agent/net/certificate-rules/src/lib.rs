@@ -19,8 +19,8 @@ pub use failure::{CertificateFailure, CertificateFailureCause};
 pub use host_names::is_whole_home_domain;
 pub use plan::{AcmePolicy, CertificatePlan, CertificatePolicy, WantedCertificate, plan_certificates};
 pub use published::{
-    CertificateIssuer, ListedCertificate, PUBLISHED_KEY, PUBLISHED_NAME, PublishedCertificates,
-    SharedCertificate, SiteObject,
+    CertificateIssuer, CertificateState, ListedCertificate, PUBLISHED_KEY, PUBLISHED_NAME,
+    PublishedCertificates, SharedCertificate, SiteObject,
 };
 pub use secrets::{
     ACME_RECORD_KEY, ACME_RECORD_SECRET, CERTIFICATES_NAMESPACE, HOME_CA_SECRET, ISSUER_ANNOTATION,

@@ -70,7 +70,45 @@ pub enum CertificateIssuer {
     },
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateState {
+    Pending,
+    NotIssued,
+    Valid,
+    NotRenewed,
+    Expired,
+}
+
+impl CertificateState {
+    pub fn display_name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::NotIssued => "not issued",
+            Self::Valid => "valid",
+            Self::NotRenewed => "not renewed",
+            Self::Expired => "expired",
+        }
+    }
+}
+
+impl PublishedCertificates {
+    /// Reads the `data` of the ConfigMap. A missing key is an error.
+    pub fn parse(data: &BTreeMap<String, String>) -> serde_json::Result<Self> {
+        serde_json::from_str(data.get(PUBLISHED_KEY).map_or("", String::as_str))
+    }
+}
+
 impl ListedCertificate {
+    pub fn state(&self, now: UnixSeconds) -> CertificateState {
+        match (self.expires_at, &self.failure) {
+            (Some(expiry), _) if expiry <= now => CertificateState::Expired,
+            (Some(_), None) => CertificateState::Valid,
+            (Some(_), Some(_)) => CertificateState::NotRenewed,
+            (None, None) => CertificateState::Pending,
+            (None, Some(_)) => CertificateState::NotIssued,
+        }
+    }
+
     pub fn is_managed(&self) -> bool {
         !matches!(self.issuer, CertificateIssuer::Unmanaged { .. })
     }

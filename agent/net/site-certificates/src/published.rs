@@ -22,7 +22,7 @@ impl PublishedConfigMap {
     }
 
     pub fn parse(&self) -> Option<PublishedCertificates> {
-        serde_json::from_str(self.stored.as_ref()?.data.as_ref()?.get(PUBLISHED_KEY)?).ok()
+        PublishedCertificates::parse(self.stored.as_ref()?.data.as_ref()?).ok()
     }
 
     /// Writes nothing if the content stays the same.

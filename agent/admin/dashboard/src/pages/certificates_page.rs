@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use certificate_rules::ListedCertificate;
+use certificate_rules::{CertificateState, ListedCertificate};
 use http::header;
 use jiff::Timestamp;
 use machine_monitor::as_sentence;
@@ -40,12 +40,11 @@ struct CertificateRow {
 
 impl CertificateRow {
     fn new(certificate: &ListedCertificate, now: Timestamp) -> Self {
-        let (state, css_class) = match (certificate.expires_at, &certificate.failure) {
-            (Some(expiry), _) if expiry <= now.as_second() => ("expired", "bad"),
-            (Some(_), None) => ("valid", "good"),
-            (Some(_), Some(_)) => ("not renewed", "busy"),
-            (None, None) => ("pending", "busy"),
-            (None, Some(_)) => ("not issued", "bad"),
+        let state = certificate.state(now.as_second());
+        let css_class = match state {
+            CertificateState::Valid => "good",
+            CertificateState::Pending | CertificateState::NotRenewed => "busy",
+            CertificateState::NotIssued | CertificateState::Expired => "bad",
         };
         let format_date = |seconds: Option<i64>| {
             let time = seconds.and_then(|seconds| Timestamp::from_second(seconds).ok());
@@ -56,7 +55,7 @@ impl CertificateRow {
             hosts: sanitize_names(certificate.hosts.iter().map(String::as_str)),
             sites: sites.map(|site| sanitize_name(&format!("{}/{}", site.namespace, site.name))).collect(),
             issuer: sanitize_name(certificate.issuer.display_name()),
-            state,
+            state: state.display_name(),
             css_class,
             renewal_date: match certificate.is_managed() {
                 true => format_date(certificate.renews_at),

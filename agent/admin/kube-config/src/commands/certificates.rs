@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use api_client::{ApiClient, ApiError, ResourceApi};
-use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_KEY, PUBLISHED_NAME, PublishedCertificates};
+use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_NAME, PublishedCertificates};
 use clap::{Args, Subcommand};
 use cluster::pki::CLUSTER_LOCAL_NAME;
 use cluster_settings::{CertificatesSpec, read_settings};
@@ -72,8 +72,9 @@ pub async fn run(args: &CertificatesArgs, socket: &Path, json: bool) -> Result<(
 
 async fn read_published(client: &ApiClient) -> Result<PublishedCertificates> {
     let api = ResourceApi::<ConfigMap>::namespaced(client.clone(), CERTIFICATES_NAMESPACE);
-    let text = api.get_opt(PUBLISHED_NAME).await?.and_then(|object| object.data?.remove(PUBLISHED_KEY));
-    serde_json::from_str(text.as_deref().unwrap_or("{}"))
+    let data = api.get_opt(PUBLISHED_NAME).await?.and_then(|object| object.data);
+    data.as_ref()
+        .map_or(Ok(PublishedCertificates::default()), PublishedCertificates::parse)
         .with_context(|| format!("cannot read the ConfigMap {CERTIFICATES_NAMESPACE}/{PUBLISHED_NAME}"))
 }
 

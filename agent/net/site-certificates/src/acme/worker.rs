@@ -73,6 +73,7 @@ impl AcmeWorker {
             else {
                 break;
             };
+            // The inputs can still lack the certificate that the previous step has stored.
             let contents = read_contents(&self.client, &inputs.wanted).await?;
             let step = store.machine.next_step(&inputs.policy, &inputs.wanted, &contents, read_clock());
             self.progress.send_modify(|progress| progress.is_idle = matches!(step, AcmeStep::Wait(_)));

@@ -61,13 +61,7 @@ pub(super) fn format_overview(
 
 /// Returns one row for each site that uses the certificate.
 fn format_rows(certificate: &ListedCertificate, now: &Zoned) -> Vec<[String; 6]> {
-    let state = match (certificate.expires_at, &certificate.failure) {
-        (Some(expiry), _) if expiry <= now.timestamp().as_second() => "expired",
-        (Some(_), None) => "valid",
-        (Some(_), Some(_)) => "failing",
-        (None, Some(_)) => "failed",
-        (None, None) => "pending",
-    };
+    let state = certificate.state(now.timestamp().as_second()).display_name();
     let sites =
         certificate.sites.iter().map(|site| format!("{} {}/{}", site.kind, site.namespace, site.name));
     let format_row = |site| {
@@ -134,7 +128,7 @@ mod tests {
             format_overview(&CertificatesSpec::default(), &serde_json::from_value(published).unwrap(), &now);
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
         for expected in [
-            "Ingress home/wiki wiki.a.org Let's Encrypt failing 1970-01-10 1970-01-02",
+            "Ingress home/wiki wiki.a.org Let's Encrypt not renewed 1970-01-10 1970-01-02",
             "old.lan home CA expired",
             "new.lan home CA pending - -",
             "own.lan My CA valid 1970-01-10 not renewed by Bramble",
