@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use http::{Request, Uri};
+use ingress_server::auth::password_file::{PasswordFile, PasswordSecretFormat};
+use ingress_server::auth::password_hash::verify_password;
+use ingress_server::routing::url_path::{PathRewrite, clean_path, has_dot_segment, normalize_path};
+use ingress_server::serving::proxy_protocol::{HeaderStart, classify_header_start, parse_client};
+use ingress_server::serving::request_host::{host_of_authority, request_authority};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::networking::v1::Ingress;
 
-use crate::auth::password_file::{PasswordFile, PasswordSecretFormat};
-use crate::auth::password_hash::verify_password;
-use crate::routing::url_path::{PathRewrite, clean_path, has_dot_segment, normalize_path};
-use crate::serving::proxy_protocol::{HeaderStart, classify_header_start, parse_client};
-use crate::serving::request_host::{host_of_authority, request_authority};
 use crate::translate::annotations::IngressAnnotations;
 use crate::translate::traefik::rule_syntax::{RuleSyntax, parse_rule};
 

@@ -11,6 +11,21 @@ use std::time::Duration;
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, WatchProgress, object_reference};
 use futures::stream::{BoxStream, StreamExt, select_all};
+use ingress_server::IngressPorts;
+use ingress_server::auth::password_cache::PasswordCache;
+use ingress_server::limits::request_limiter::RequestLimiter;
+use ingress_server::routing::service_endpoints::ServiceIndex;
+use ingress_server::routing::table::RoutingTable;
+use ingress_server::routing::tls_certificates::{
+    CertificateCache, CertificateError, create_default_certificate,
+};
+use ingress_server::serving::endpoint_connections::EndpointConnections;
+use ingress_server::serving::endpoint_selector::EndpointSelector;
+use ingress_server::serving::forwarded_headers::TrustedProxies;
+use ingress_server::serving::host_resolver::HostResolver;
+use ingress_server::serving::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS, PortListeners};
+use ingress_server::serving::request_handler::RequestHandler;
+use ingress_server::serving::request_handler::site_outcomes::SiteOutcomes;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::{EventSource, Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -26,26 +41,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::EVENT_COMPONENT;
-use crate::auth::password_cache::PasswordCache;
 use crate::control_socket::{
     ControlCommand, ControlServer, report_when_applied, send_sockets, take_over_sockets,
 };
 use crate::ingress_controller::site_faults::new_fault;
 use crate::ingress_service::ipv4_pod_gateway;
-use crate::limits::request_limiter::RequestLimiter;
-use crate::routing::service_endpoints::ServiceIndex;
-use crate::routing::table::RoutingTable;
-use crate::routing::tls_certificates::{CertificateCache, CertificateError, create_default_certificate};
-use crate::serving::endpoint_connections::EndpointConnections;
-use crate::serving::endpoint_selector::EndpointSelector;
-use crate::serving::forwarded_headers::TrustedProxies;
-use crate::serving::host_resolver::HostResolver;
-use crate::serving::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS, PortListeners};
-use crate::serving::request_handler::RequestHandler;
-use crate::serving::request_handler::site_outcomes::SiteOutcomes;
 use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
-use crate::translate::routing_builder::{IngressPorts, RoutingBuilder, RoutingOutput};
+use crate::translate::routing_builder::{RoutingBuilder, RoutingOutput};
 use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 use crate::watches::port_claims::find_port_claims;
@@ -113,7 +116,7 @@ pub async fn run_ingress_proxy(
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (table_sender, table) = watch::channel(Arc::<RoutingTable>::default());
     let default_certificate = create_default_certificate()?;
-    let connections = Arc::new(EndpointConnections::new());
+    let connections = Arc::new(EndpointConnections::default());
     let idle_connections = connections.clone();
     let _idle_task =
         AbortOnDropHandle::new(tokio::spawn(async move { idle_connections.close_idle_connections().await }));
@@ -126,7 +129,7 @@ pub async fn run_ingress_proxy(
         selector: selector.clone(),
         resolver: HostResolver::default(),
         limiter: RequestLimiter::default(),
-        passwords: PasswordCache::new(),
+        passwords: PasswordCache::default(),
         upgraded_connections: TaskTracker::new(),
         outcomes: SiteOutcomes::load(config.failing_sites_file.clone()),
     });

@@ -11,6 +11,7 @@ use api_client::node::is_node_ready;
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiError, ResourceApi, convert_json};
 use futures::stream::BoxStream;
+use ingress_server::IngressPorts;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::ResourceExt;
@@ -21,7 +22,6 @@ use resources::rules::pod_gateways::pod_gateway_addresses;
 use serde_json::{Value, json};
 
 use crate::EVENT_COMPONENT;
-use crate::translate::routing_builder::IngressPorts;
 use crate::watches::watched_store::start_watch;
 
 pub(crate) fn ipv4_pod_gateway(node: &Node) -> Option<Ipv4Addr> {

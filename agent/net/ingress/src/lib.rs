@@ -8,6 +8,8 @@
 //!                                                          └──▶ EndpointConnections ──▶ pod
 //! ```
 //!
+//! The table and the second line of this drawing are in [`ingress_server`].
+//!
 //! [`run_ingress_proxy`] serves the ports of a node. It runs in a process of its own, so that requests continue while
 //! the agent restarts. When the program or its settings change, a new process takes over the listening sockets, and the
 //! old one finishes its connections. [`watch_ingress_demand`] says whether a node needs the process at all.
@@ -19,7 +21,6 @@
 //! Both are ordinary Kubernetes clients. They continue with the last known objects while the API is unavailable. Only
 //! the list of sites whose requests fail is stored on disk.
 
-mod auth;
 mod control_socket;
 mod default_classes;
 #[cfg(any(test, fuzzing))]
@@ -28,10 +29,7 @@ mod ingress_controller;
 mod ingress_proxy;
 mod ingress_service;
 mod ingress_status;
-mod limits;
 mod route_findings;
-mod routing;
-mod serving;
 #[cfg(test)]
 mod tests;
 mod translate;
@@ -44,9 +42,9 @@ pub use control_socket::{
 pub use default_classes::create_ingress_class;
 pub use ingress_controller::run_ingress_controller;
 pub use ingress_proxy::{IngressProxyConfig, IngressProxyError, run_ingress_proxy};
+pub use ingress_server::IngressPorts;
+pub use ingress_server::routing::tls_certificates::CertificateError;
 pub use route_findings::{RouteFinding, RouteFindingKind, find_route_problems};
-pub use routing::tls_certificates::CertificateError;
-pub use translate::routing_builder::IngressPorts;
 pub use watches::demand::watch_ingress_demand;
 
 /// The controller that GatewayClasses name.

@@ -5,6 +5,10 @@
 use std::sync::Arc;
 
 use api_client::{ApiClient, ApiError, ResourceApi, object_reference};
+use ingress_server::IngressPorts;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::service_endpoints::ServiceIndex;
+use ingress_server::routing::tls_certificates::CertificateCache;
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube_core::Resource;
@@ -14,9 +18,6 @@ use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
 use serde::de::DeserializeOwned;
 
 use crate::default_classes::create_gateway_class;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::service_endpoints::ServiceIndex;
-use crate::routing::tls_certificates::CertificateCache;
 use crate::translate::annotations::IngressAnnotations;
 use crate::translate::gateway::listeners::ConditionReason;
 use crate::translate::gateway::objects::GatewayObjects;
@@ -24,7 +25,7 @@ use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::translate::gateway::types::{gateway_api, gateway_reference};
 use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
 use crate::translate::routing_builder::{
-    CERTIFICATE_COMMANDS, IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
+    CERTIFICATE_COMMANDS, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
 };
 use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
 use crate::watches::object_watch::RouteObjects;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::object_reference;
+use ingress_server::routing::table::{PortRoutes, has_host_name};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -16,7 +17,6 @@ use resources::rules::ingress_classes::ingress_class_name;
 use x509_parser::parse_x509_certificate;
 
 use crate::route_findings::{RouteFindingKind, add_gateway_findings, add_route_findings};
-use crate::routing::table::{PortRoutes, has_host_name};
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState};
 use crate::translate::gateway::types::{ParentRef, gateway_reference};

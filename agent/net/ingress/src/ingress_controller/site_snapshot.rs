@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
 use certificate_rules::{CertificateIssuer, ListedCertificate, SiteSnapshot, TlsSecretName, TlsSite};
+use ingress_server::routing::host_map::includes_host;
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::Service;
 use kube_core::params::ListParams;
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, ResourceExt};
@@ -12,8 +14,6 @@ use tokio::sync::watch;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use crate::routing::host_map::includes_host;
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::routing_builder::{ServedCertificate, TlsRequest, TlsRequestSource, site_object};
 use crate::watches::host_claims::find_host_owners;
 use crate::watches::object_watch::RouteObjects;

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_client::{ApiClient, ApiError, ResourceApi, object_reference};
+use ingress_server::routing::host_map::is_below;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
@@ -17,7 +18,6 @@ use resources::rules::ingress_classes::{
 };
 use serde_json::json;
 
-use crate::routing::host_map::is_below;
 use crate::translate::annotations::{IngressAnnotations, TRAEFIK_PREFIX};
 use crate::translate::ingress_routes::{ingress_owner, is_default_class};
 use crate::translate::routing_builder::RoutingBuilder;

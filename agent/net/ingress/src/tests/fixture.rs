@@ -13,6 +13,19 @@ use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use ingress_server::IngressPorts;
+use ingress_server::auth::password_cache::PasswordCache;
+use ingress_server::limits::request_limiter::RequestLimiter;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::service_endpoints::ServiceIndex;
+use ingress_server::routing::table::RoutingTable;
+use ingress_server::routing::tls_certificates::{CertificateCache, create_default_certificate};
+use ingress_server::serving::endpoint_connections::EndpointConnections;
+use ingress_server::serving::endpoint_selector::EndpointSelector;
+use ingress_server::serving::forwarded_headers::TrustedProxies;
+use ingress_server::serving::host_resolver::HostResolver;
+use ingress_server::serving::port_listeners::{MAX_CONNECTIONS, PortListeners};
+use ingress_server::serving::request_handler::RequestHandler;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
@@ -22,26 +35,13 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::auth::password_cache::PasswordCache;
-use crate::limits::request_limiter::RequestLimiter;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::service_endpoints::ServiceIndex;
-use crate::routing::table::RoutingTable;
-use crate::routing::tls_certificates::{CertificateCache, create_default_certificate};
-use crate::serving::endpoint_connections::EndpointConnections;
-use crate::serving::endpoint_selector::EndpointSelector;
-use crate::serving::forwarded_headers::TrustedProxies;
-use crate::serving::host_resolver::HostResolver;
-use crate::serving::port_listeners::{MAX_CONNECTIONS, PortListeners};
-use crate::serving::request_handler::RequestHandler;
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::translate::ingress_routes::{
     add_default_certificate, add_ingress, add_site_settings, report_class_parameters, report_other_classes,
 };
 use crate::translate::routing_builder::{
-    IngressPorts, RoutingBuilder, RoutingOutput, RoutingProblem, SecretSource, SecretState,
-    ServedCertificate, TlsRequest,
+    RoutingBuilder, RoutingOutput, RoutingProblem, SecretSource, SecretState, ServedCertificate, TlsRequest,
 };
 use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
 use crate::translate::traefik::routes::{add_traefik_objects, refuse_requests_protected_by_traefik};
@@ -193,11 +193,11 @@ impl TestProxy {
             table,
             ports,
             trusted_proxies: TrustedProxies::default(),
-            connections: Arc::new(EndpointConnections::new()),
+            connections: Arc::new(EndpointConnections::default()),
             selector: Arc::new(EndpointSelector::default()),
             resolver: HostResolver::default(),
             limiter: RequestLimiter::default(),
-            passwords: PasswordCache::new(),
+            passwords: PasswordCache::default(),
             outcomes: Default::default(),
             upgraded_connections: TaskTracker::new(),
         };

@@ -4,6 +4,8 @@ mod grpc;
 mod schema;
 
 use http::StatusCode;
+use ingress_server::IngressPorts;
+use ingress_server::routing::table::RouteAction;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -11,9 +13,7 @@ use super::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, service, start_application,
 };
 use super::ingresses::{find_route, secret};
-use crate::routing::table::RouteAction;
 use crate::translate::gateway::status::{gateway_status, route_status};
-use crate::translate::routing_builder::IngressPorts;
 
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
 

@@ -17,6 +17,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::Full;
+use ingress_server::IngressPorts;
+use ingress_server::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
+use ingress_server::routing::table::Route;
+use ingress_server::routing::url_path::normalize_path;
 use k8s_openapi::api::networking::v1::Ingress;
 use proptest::prelude::*;
 use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
@@ -26,11 +30,7 @@ use super::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, ingress, service,
     start_application,
 };
-use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
-use crate::routing::table::Route;
-use crate::routing::url_path::normalize_path;
 use crate::translate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, ingress_owner};
-use crate::translate::routing_builder::IngressPorts;
 
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
 

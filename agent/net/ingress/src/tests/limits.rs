@@ -13,6 +13,11 @@ use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
+use ingress_server::IngressPorts;
+use ingress_server::limits::memory_budget::{ClientLimits, MemoryBudget};
+use ingress_server::limits::message_limits::CONNECTION_BYTES;
+use ingress_server::serving::endpoint_connections::{IDLE_CONNECTIONS_PER_ENDPOINT, SHARED_IDLE_CONNECTIONS};
+use ingress_server::serving::port_listeners::MAX_CONNECTIONS;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Barrier, watch};
@@ -20,11 +25,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{TestProxy, free_port, ingress, service, start_server};
-use crate::limits::memory_budget::{ClientLimits, MemoryBudget};
-use crate::limits::message_limits::CONNECTION_BYTES;
-use crate::serving::endpoint_connections::{IDLE_CONNECTIONS_PER_ENDPOINT, SHARED_IDLE_CONNECTIONS};
-use crate::serving::port_listeners::MAX_CONNECTIONS;
-use crate::translate::routing_builder::IngressPorts;
 
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(300);

@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use ingress_server::IngressPorts;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
@@ -26,7 +27,6 @@ use super::fixture::{
     TestProxy, free_port, get_request, ingress, read_response, send_request, service, start_application,
     start_server,
 };
-use crate::translate::routing_builder::IngressPorts;
 
 /// Creates a certificate for a host. Returns the Secret, and the configuration of a client that trusts only it.
 fn create_certificate(name: &str, host: &str, alpn_protocol: &str) -> (Value, Arc<ClientConfig>) {

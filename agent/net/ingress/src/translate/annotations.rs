@@ -19,6 +19,16 @@ use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderName, StatusCode};
+use ingress_server::auth::password_file::PasswordSecretFormat;
+use ingress_server::routing::backend_protocol::BackendProtocol;
+use ingress_server::routing::canary::CanaryRule;
+use ingress_server::routing::cors::CorsPolicy;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::filters::forward_auth::ForwardAuth;
+use ingress_server::routing::filters::headers::HeadersFilter;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::route_policy::{ClientAddressRules, CookieAffinity, HttpsRedirect, RoutePolicy};
+use ingress_server::routing::url_path::UrlRedirect;
 use k8s_openapi::api::networking::v1::Ingress;
 use resources::rules::ingress_classes::AdoptedClass;
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
@@ -36,16 +46,6 @@ use self::values::{
     parse_redirect_code, parse_seconds, parse_size,
 };
 pub(crate) use self::values::{parse_list, parse_network};
-use crate::auth::password_file::PasswordSecretFormat;
-use crate::routing::backend_protocol::BackendProtocol;
-use crate::routing::canary::CanaryRule;
-use crate::routing::cors::CorsPolicy;
-use crate::routing::filters::RequestFilter;
-use crate::routing::filters::forward_auth::ForwardAuth;
-use crate::routing::filters::headers::HeadersFilter;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::route_policy::{ClientAddressRules, CookieAffinity, HttpsRedirect, RoutePolicy};
-use crate::routing::url_path::UrlRedirect;
 
 /// Lists the annotations without which the user wants an Ingress to be served, separated by commas.
 pub(crate) const WAIVER_ANNOTATION: &str = "bramble.io/ignore-annotations";

@@ -12,6 +12,19 @@ use std::sync::Arc;
 
 use api_client::object_reference;
 use http::StatusCode;
+use ingress_server::routing::canary::{Canary, CanaryRule};
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::host_map::includes_host;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::{
+    MatchPrecedence, PathMatcher, RequestMatcher, TraefikRule, compile_regex,
+};
+use ingress_server::routing::route_policy::{HttpsRedirect, RoutePolicy};
+use ingress_server::routing::service_endpoints::ServicePortRef;
+use ingress_server::routing::table::{
+    RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend,
+};
+use ingress_server::routing::url_path::{PathRewrite, UrlRedirect, is_url};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule, IngressSpec};
 
@@ -24,17 +37,6 @@ use self::middlewares::add_middlewares;
 pub(crate) use self::middlewares::translate_middlewares;
 use self::paths::IngressPath;
 pub(crate) use self::site_settings::add_site_settings;
-use crate::routing::canary::{Canary, CanaryRule};
-use crate::routing::filters::RequestFilter;
-use crate::routing::host_map::includes_host;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{
-    MatchPrecedence, PathMatcher, RequestMatcher, TraefikRule, compile_regex,
-};
-use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
-use crate::routing::service_endpoints::ServicePortRef;
-use crate::routing::table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
-use crate::routing::url_path::{PathRewrite, UrlRedirect, is_url};
 use crate::translate::annotations::{
     AnnotationProblem, IngressAnnotations, RefusalScope, waived_annotations,
 };

@@ -8,6 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use certificate_rules::{PublishedCertificates, TlsSecretName, is_managed_secret};
+use ingress_server::IngressPorts;
+use ingress_server::auth::client_authority::ClientAuthorityError;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::literal_prefix;
+use ingress_server::routing::service_endpoints::ServiceIndex;
+use ingress_server::routing::table::{PortRoutes, RoutingTable};
+use ingress_server::routing::tls_certificates::CertificateCache;
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use kube_core::ResourceExt;
 use resources::validation::names::validate_dns_subdomain;
@@ -20,12 +27,6 @@ pub(crate) use self::tls_requests::{
     CERTIFICATE_COMMANDS, CERTIFICATES_OFF_REASON, IssuerOptions, TlsRequest, TlsRequestSource,
     UNMATCHED_TLS_REASON, site_object,
 };
-use crate::auth::client_authority::ClientAuthorityError;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::literal_prefix;
-use crate::routing::service_endpoints::ServiceIndex;
-use crate::routing::table::{PortRoutes, RoutingTable};
-use crate::routing::tls_certificates::CertificateCache;
 use crate::translate::traefik::objects::TraefikContext;
 
 /// With these reasons of events, a backend or a certificate is not used, although no access rule is the cause.
@@ -34,13 +35,6 @@ const FAILURE_REASONS: [&str; 5] =
 
 pub(crate) const PLACEHOLDER_ADVICE: &str = "If the Secret is only a placeholder, delete it and remove it from your \
     manifests, because Bramble stores certificates only in Secrets that it has created";
-
-/// The ports on which Ingresses are served.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IngressPorts {
-    pub http: u16,
-    pub https: u16,
-}
 
 /// A Secret that a route needs.
 #[derive(Clone, Debug)]

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use api_client::ApiClient;
 use futures::StreamExt;
+use ingress_server::IngressPorts;
 use tokio::sync::watch;
 
 use crate::translate::gateway::routes::served_gateways;
-use crate::translate::routing_builder::IngressPorts;
 use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::host_claims::find_local_hosts;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use resources::rules::ingress_service::is_ingress_service;
-
-use crate::routing::namespaced_name::NamespacedName;
 
 /// Returns the users of TCP ports on this node. `is_own_address` says whether an address belongs to this node.
 pub(crate) fn find_port_claims(

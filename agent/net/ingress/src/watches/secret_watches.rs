@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use api_client::watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
-use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_KEY, PUBLISHED_NAME, PublishedCertificates};
+use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_NAME, PublishedCertificates};
 use futures::StreamExt;
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::routing_builder::{SecretSource, SecretState};
 use crate::watches::watched_store::start_watch;
 
@@ -79,7 +79,7 @@ async fn follow_published(mut watch: ListWatch<ConfigMap>, published: PublishedS
             Err(ListWatchError::InitialListFailed(error)) if error.status_code() == Some(403) => None,
             Ok(ObjectEvent::Init) | Err(_) => continue,
         };
-        let content = object.and_then(|object| serde_json::from_str(object.data?.get(PUBLISHED_KEY)?).ok());
+        let content = object.and_then(|object| PublishedCertificates::parse(&object.data?).ok());
         let mut current = published.lock();
         // Sites keep their shared certificates while the ConfigMap is deleted, damaged or refused.
         let content = content.unwrap_or_else(|| PublishedCertificates {

@@ -7,13 +7,13 @@ use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use kube_core::DynamicObject;
 use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::traefik::objects::{TRAEFIK_VERSION, TraefikKind, TraefikObject, TraefikObjects};
 use crate::watches::watched_store::start_watch;
 

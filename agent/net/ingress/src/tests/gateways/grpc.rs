@@ -1,16 +1,16 @@
 //! GRPCRoutes.
 
 use http::{HeaderMap, HeaderValue, Method};
+use ingress_server::IngressPorts;
+use ingress_server::routing::request_matcher::RequestFacts;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{PORTS, condition, gateway, open_rule, route};
-use crate::routing::request_matcher::RequestFacts;
 use crate::tests::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, ingress, service, start_application,
 };
 use crate::translate::gateway::status::route_status;
-use crate::translate::routing_builder::IngressPorts;
 
 fn grpc_route(name: &str, namespace: &str, rules: Value) -> Value {
     let mut route = route(name, namespace, json!({"rules": rules}));

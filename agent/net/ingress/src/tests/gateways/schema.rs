@@ -2,12 +2,12 @@
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method};
+use ingress_server::routing::request_matcher::RequestFacts;
+use ingress_server::routing::table::RouteAction;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{PORTS, certificate, is_forwarded};
-use crate::routing::request_matcher::RequestFacts;
-use crate::routing::table::RouteAction;
 use crate::tests::fixture::{BuiltRoutes, TestObjects, build_routes, service};
 use crate::translate::gateway::status::{gateway_class_status, gateway_status, route_status};
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use ingress_server::routing::backend_protocol::BackendProtocol;
+use ingress_server::routing::route_policy::HttpsRedirect;
+use ingress_server::routing::table::RouteAction;
 use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
 use serde_json::{Value, json};
 
 use super::{PORTS, find_route};
-use crate::routing::backend_protocol::BackendProtocol;
-use crate::routing::route_policy::HttpsRedirect;
-use crate::routing::table::RouteAction;
 use crate::tests::fixture::{BuiltRoutes, TestObjects, build_routes, ingress, service};
 use crate::translate::ingress_routes::ingress_owner;
 

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
+use ingress_server::routing::table::RouteAction;
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::forward_auth::{AuthService, SESSION};
 use super::{PORTS, find_route, secret};
-use crate::routing::table::RouteAction;
 use crate::tests::fixture::{TestObjects, TestProxy, build_routes, ingress, service, start_application};
 use crate::translate::annotations::WAIVER_ANNOTATION;
 

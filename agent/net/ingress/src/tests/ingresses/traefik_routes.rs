@@ -1,16 +1,16 @@
 //! Traefik's IngressRoutes, alone and beside Ingresses.
 
 use http::{HeaderMap, Method};
+use ingress_server::routing::backend::WeightedBackend;
+use ingress_server::routing::backend_protocol::BackendProtocol;
+use ingress_server::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
+use ingress_server::routing::table::{Route, RouteAction};
+use ingress_server::routing::url_path::normalize_path;
 use resources::rules::ingress_classes::{CROSS_NAMESPACE_ANNOTATION, INGRESS_CONTROLLER_NAME};
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::PORTS;
-use crate::routing::backend::WeightedBackend;
-use crate::routing::backend_protocol::BackendProtocol;
-use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
-use crate::routing::table::{Route, RouteAction};
-use crate::routing::url_path::normalize_path;
 use crate::tests::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, ingress, service, start_application,
 };

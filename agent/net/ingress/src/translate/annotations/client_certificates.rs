@@ -1,9 +1,10 @@
 //! Reads `auth-tls-secret` and its options.
 
+use ingress_server::auth::client_certificates::{CertificateRequirement, ClientCertificateOptions};
+use ingress_server::routing::request_matcher::compile_regex;
+
 use super::AnnotationError;
 use super::values::{parse_bool, parse_header_value};
-use crate::auth::client_certificates::{CertificateRequirement, ClientCertificateOptions};
-use crate::routing::request_matcher::compile_regex;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientCertificateAnnotations {

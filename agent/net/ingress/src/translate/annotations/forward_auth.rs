@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use http::{HeaderName, Method};
+use ingress_server::routing::filters::forward_auth::{
+    AuthCookies, AuthUrl, ForwardAuth, IdentityHeader, header_templates,
+};
+use ingress_server::routing::filters::request_template::RequestTemplate;
+use ingress_server::routing::route_policy::RoutePolicy;
 
 use super::AnnotationError;
 use super::catalog::is_listed;
 use super::snippet::{HARMLESS_DIRECTIVES, is_connection_header};
 use super::snippet_syntax::parse_directives;
 use super::values::{parse_bool, parse_list};
-use crate::routing::filters::forward_auth::{
-    AuthCookies, AuthUrl, ForwardAuth, IdentityHeader, header_templates,
-};
-use crate::routing::filters::request_template::RequestTemplate;
-use crate::routing::route_policy::RoutePolicy;
 
 const NAMES: &str = "
     auth-url auth-method auth-signin auth-signin-redirect-param auth-response-headers auth-request-redirect auth-snippet

@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use http::{HeaderName, HeaderValue, StatusCode};
+use ingress_server::routing::filters::forward_auth::IdentityHeader;
+use ingress_server::routing::request_matcher::{PathMatcher, compile_regex, literal_prefix};
+use ingress_server::routing::route_policy::{HeaderChanges, RoutePolicy};
+use ingress_server::routing::table::{RedirectTarget, RouteAction};
+use ingress_server::routing::url_path::{UrlRedirect, has_only_known_variables, is_url, normalize_rule_path};
 
 use super::catalog::is_listed;
 use super::snippet_syntax::{Directive, parse_directives};
-use crate::routing::filters::forward_auth::IdentityHeader;
-use crate::routing::request_matcher::{PathMatcher, compile_regex, literal_prefix};
-use crate::routing::route_policy::{HeaderChanges, RoutePolicy};
-use crate::routing::table::{RedirectTarget, RouteAction};
-use crate::routing::url_path::{UrlRedirect, has_only_known_variables, is_url, normalize_rule_path};
 
 /// Directives without which no client gets further.
 pub(super) const HARMLESS_DIRECTIVES: &str = "

@@ -1,11 +1,11 @@
 //! The annotations that Traefik reads from the Services behind an Ingress.
 
+use ingress_server::routing::backend_protocol::BackendProtocol;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use kube_core::ResourceExt;
 
 use super::catalog::{HARMLESS_SERVICE_NAMES, TRAEFIK_PREFIX, is_listed};
 use super::{AnnotationError, AnnotationProblem, IngressAnnotations, RefusalScope};
-use crate::routing::backend_protocol::BackendProtocol;
 
 const SCHEME_NAME: &str = "service.serversscheme";
 const TRANSPORT_NAME: &str = "service.serverstransport";

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use http::HeaderValue;
+use ingress_server::routing::canary::CanaryRule;
+use ingress_server::routing::filters::headers::hsts_value;
+use ingress_server::routing::filters::request_limit::{LimitRule, RequestLimit};
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::compile_regex;
 use ipnet::IpNet;
 
 use super::AnnotationError;
 use super::values::{parse_bool, parse_networks, parse_number};
-use crate::routing::canary::CanaryRule;
-use crate::routing::filters::headers::hsts_value;
-use crate::routing::filters::request_limit::{LimitRule, RequestLimit};
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::compile_regex;
 
 /// The defaults of ingress-nginx.
 const BURST_MULTIPLIER: u32 = 5;

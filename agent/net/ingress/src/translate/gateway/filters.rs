@@ -3,6 +3,13 @@
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use ingress_server::routing::request_matcher::{
+    GrpcMatcher, GrpcNameLengths, PathMatcher, RequestMatcher, TextMatcher, compile_regex,
+    decode_regex_escapes,
+};
+use ingress_server::routing::route_policy::{HeaderChanges, ProxyTimeouts, RoutePolicy};
+use ingress_server::routing::table::RedirectTarget;
+use ingress_server::routing::url_path::PathRewrite;
 use regex::Regex;
 use resources::values::time::parse_go_duration;
 
@@ -10,13 +17,6 @@ use super::types::{
     GatewayRouteFilter, GatewayRouteMatch, GrpcMethodMatch, HeaderField, HeaderModifier, HttpRouteTimeouts,
     MethodMatch, NamedValueMatch, PathModifier, RouteKind,
 };
-use crate::routing::request_matcher::{
-    GrpcMatcher, GrpcNameLengths, PathMatcher, RequestMatcher, TextMatcher, compile_regex,
-    decode_regex_escapes,
-};
-use crate::routing::route_policy::{HeaderChanges, ProxyTimeouts, RoutePolicy};
-use crate::routing::table::RedirectTarget;
-use crate::routing::url_path::PathRewrite;
 
 /// Translates a match. If a condition is not supported, `problem` names it, and the result matches at least the requests
 /// that the condition could match, so that they do not reach another rule.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use api_client::selector::label_selector_matches;
+use ingress_server::routing::host_map::is_below;
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::Namespace;
 
 use super::objects::GatewayObjects;
@@ -10,8 +12,6 @@ use super::types::{
     GATEWAY_GROUP, Gateway, GatewayClass, GatewayListener, GrantTo, ObjectRef, RouteGroupKind, RouteKind,
     gateway_reference,
 };
-use crate::routing::host_map::is_below;
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::routing_builder::{
     IssuerOptions, RoutingBuilder, SecretProblem, TlsRequest, TlsRequestSource,
 };

@@ -4,6 +4,14 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use http::StatusCode;
+use ingress_server::routing::host_map::is_below;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::{PathMatcher, RequestMatcher};
+use ingress_server::routing::route_policy::RoutePolicy;
+use ingress_server::routing::service_endpoints::ServicePortRef;
+use ingress_server::routing::table::{
+    ProtectedPath, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend,
+};
 
 use super::filters::{apply_filters, translate_match, translate_timeouts};
 use super::listeners::{
@@ -16,12 +24,6 @@ use super::types::{
     RouteKind,
 };
 use crate::GATEWAY_CONTROLLER_NAME;
-use crate::routing::host_map::is_below;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{PathMatcher, RequestMatcher};
-use crate::routing::route_policy::RoutePolicy;
-use crate::routing::service_endpoints::ServicePortRef;
-use crate::routing::table::{ProtectedPath, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
 use crate::translate::routing_builder::{CERTIFICATE_COMMANDS, RoutingBuilder, TlsRequest};
 
 /// A Gateway of this controller with the state of its listeners.

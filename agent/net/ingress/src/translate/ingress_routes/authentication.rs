@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ingress_server::auth::client_authority::ClientAuthority;
+use ingress_server::auth::client_certificates::ClientCertificatePolicy;
+use ingress_server::auth::password_file::{BasicAuth, PasswordFile};
+use ingress_server::routing::backend::WeightedBackend;
+use ingress_server::routing::backend_protocol::BackendProtocol;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::filters::forward_auth::{AuthUrl, ForwardAuth};
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::ObjectReference;
 
-use crate::auth::client_authority::ClientAuthority;
-use crate::auth::client_certificates::ClientCertificatePolicy;
-use crate::auth::password_file::{BasicAuth, PasswordFile};
-use crate::routing::backend::WeightedBackend;
-use crate::routing::backend_protocol::BackendProtocol;
-use crate::routing::filters::RequestFilter;
-use crate::routing::filters::forward_auth::{AuthUrl, ForwardAuth};
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::annotations::{ClientCertificateAnnotations, IngressAnnotations, RefusalScope};
 use crate::translate::routing_builder::{RoutingBuilder, SecretProblem};
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use api_client::object_reference;
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use resources::rules::ingress_classes::{
     AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, IngressOwner, ingress_class_name, is_class_of_nodes,
 };
 
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::routing_builder::RoutingBuilder;
 
 pub(crate) const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";

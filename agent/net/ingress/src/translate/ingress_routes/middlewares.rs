@@ -10,6 +10,20 @@ mod specs;
 use std::sync::Arc;
 
 use http::{HeaderName, Method, StatusCode};
+use ingress_server::auth::password_file::{BasicAuth, PasswordFile};
+use ingress_server::routing::backend::BackendHost;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::filters::forward_auth::{
+    AuthCookies, AuthDenial, AuthUrl, ForwardAuth, IdentityHeader, header_templates,
+};
+use ingress_server::routing::filters::path_change::PathChange;
+use ingress_server::routing::filters::redirects::{RedirectFilter, UrlChange};
+use ingress_server::routing::filters::request_limit::RequestLimit;
+use ingress_server::routing::filters::request_template::RequestTemplate;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::compile_regex;
+use ingress_server::routing::route_policy::RoutePolicy;
+use ingress_server::routing::url_path::normalize_rule_path;
 use k8s_openapi::api::core::v1::ObjectReference;
 use regex::Regex;
 use resources::rules::traefik_middlewares::{
@@ -25,20 +39,6 @@ use self::specs::{
     parse_spec,
 };
 use super::authentication::{check_users, find_auth_backend};
-use crate::auth::password_file::{BasicAuth, PasswordFile};
-use crate::routing::backend::BackendHost;
-use crate::routing::filters::RequestFilter;
-use crate::routing::filters::forward_auth::{
-    AuthCookies, AuthDenial, AuthUrl, ForwardAuth, IdentityHeader, header_templates,
-};
-use crate::routing::filters::path_change::PathChange;
-use crate::routing::filters::redirects::{RedirectFilter, UrlChange};
-use crate::routing::filters::request_limit::RequestLimit;
-use crate::routing::filters::request_template::RequestTemplate;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::compile_regex;
-use crate::routing::route_policy::RoutePolicy;
-use crate::routing::url_path::normalize_rule_path;
 use crate::translate::annotations::{IngressAnnotations, RefusalScope, WAIVER_ANNOTATION, parse_network};
 use crate::translate::routing_builder::{RoutingBuilder, SecretProblem};
 use crate::translate::traefik::objects::TraefikKind;

@@ -1,10 +1,12 @@
 //! Translates the paths of Ingresses.
 
+use ingress_server::routing::request_matcher::{
+    PathMatcher, compile_regex, decode_regex_escapes, literal_prefix,
+};
+use ingress_server::routing::table::ProtectedPath;
 use k8s_openapi::api::networking::v1::HTTPIngressPath;
 use regex::Regex;
 
-use crate::routing::request_matcher::{PathMatcher, compile_regex, decode_regex_escapes, literal_prefix};
-use crate::routing::table::ProtectedPath;
 use crate::translate::annotations::IngressAnnotations;
 
 /// ACME servers request these paths without TLS and without a password.

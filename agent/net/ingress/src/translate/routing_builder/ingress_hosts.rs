@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ingress_server::auth::client_certificates::ClientCertificatePolicy;
+use ingress_server::routing::backend::WeightedBackend;
+use ingress_server::routing::canary::Canary;
+use ingress_server::routing::host_map::includes_host;
+use ingress_server::routing::table::{Route, RouteAction, RouteRank};
 use k8s_openapi::api::core::v1::ObjectReference;
 use resources::rules::ingress_classes::DEFAULT_CERTIFICATE_ANNOTATION;
 use rustls::sign::CertifiedKey;
 
 use super::{CERTIFICATE_COMMANDS, IngressRuleKey, RoutingBuilder};
-use crate::auth::client_certificates::ClientCertificatePolicy;
-use crate::routing::backend::WeightedBackend;
-use crate::routing::canary::Canary;
-use crate::routing::host_map::includes_host;
-use crate::routing::table::{Route, RouteAction, RouteRank};
 
 #[derive(Default)]
 pub(crate) struct IngressHosts {

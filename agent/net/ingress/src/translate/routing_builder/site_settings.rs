@@ -4,16 +4,15 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use http::StatusCode;
+use ingress_server::IngressPorts;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::filters::request_limit::RequestLimit;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::{PathMatcher, RequestMatcher};
+use ingress_server::routing::route_policy::{HttpsRedirect, RoutePolicy};
+use ingress_server::routing::table::{Route, RouteAction, RouteOrder, RouteRank, RoutingTable};
 use ipnet::IpNet;
 use resources::rules::ingress_classes::AdoptedClass;
-
-use super::IngressPorts;
-use crate::routing::filters::RequestFilter;
-use crate::routing::filters::request_limit::RequestLimit;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{PathMatcher, RequestMatcher};
-use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
-use crate::routing::table::{Route, RouteAction, RouteOrder, RouteRank, RoutingTable};
 
 #[derive(Debug, Default)]
 pub(crate) struct SiteSettings {

@@ -6,16 +6,16 @@ use certificate_rules::{
     CERTIFICATES_NAMESPACE, ListedCertificate, SiteObject, TlsSecretName, is_managed_secret,
     is_whole_home_domain,
 };
+use ingress_server::routing::host_map::{includes_host, is_below};
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::table::has_host_name;
+use ingress_server::routing::tls_certificates::SharedKey;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::ResourceExt;
 use rustls::sign::CertifiedKey;
 
 use super::{RoutingBuilder, SecretProblem, SecretState, ServedCertificate};
-use crate::routing::host_map::{includes_host, is_below};
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::table::has_host_name;
-use crate::routing::tls_certificates::SharedKey;
 
 /// Completes a sentence that begins with "run".
 pub(crate) const CERTIFICATE_COMMANDS: &str = "`kube-config certificates enable --agree-to-terms --domain DOMAIN`, or for a \

@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::StatusCode;
+use ingress_server::routing::backend::WeightedBackend;
+use ingress_server::routing::backend_protocol::BackendProtocol;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::route_policy::{CookieAffinity, RoutePolicy};
+use ingress_server::routing::service_endpoints::ServicePortRef;
+use ingress_server::routing::table::RouteAction;
 use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
@@ -11,12 +17,6 @@ use serde_json::Value;
 
 use super::objects::{TraefikError, TraefikKind, TraefikObject, ignored_fields};
 use super::transports::{apply_transport, report_ignored_fields};
-use crate::routing::backend::WeightedBackend;
-use crate::routing::backend_protocol::BackendProtocol;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::route_policy::{CookieAffinity, RoutePolicy};
-use crate::routing::service_endpoints::ServicePortRef;
-use crate::routing::table::RouteAction;
 use crate::translate::annotations::is_tls_port;
 use crate::translate::routing_builder::RoutingBuilder;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, ResourceExt};
@@ -13,8 +14,6 @@ use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-
-use crate::routing::namespaced_name::NamespacedName;
 
 pub(crate) const TRAEFIK_VERSION: &str = "v1alpha1";
 /// The end of a reference in the form `NAMESPACE-NAME@kubernetescrd`.

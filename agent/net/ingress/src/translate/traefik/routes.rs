@@ -7,6 +7,11 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use http::StatusCode;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::{PathMatcher, RequestMatcher, RuleExpression, TraefikRule};
+use ingress_server::routing::route_policy::{HttpsRedirect, RoutePolicy};
+use ingress_server::routing::table::{ProtectedPath, Route, RouteAction, RouteOrder, RouteRank};
 use k8s_openapi::api::networking::v1::IngressClass;
 use resources::array_at;
 use resources::rules::ingress_classes::{AdoptedClass, IngressOwner};
@@ -20,11 +25,6 @@ use super::objects::{
 };
 use super::rule_syntax::{ParsedRule, RuleSyntax, parse_rule};
 use super::transports::report_ignored_fields;
-use crate::routing::filters::RequestFilter;
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{PathMatcher, RequestMatcher, RuleExpression, TraefikRule};
-use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
-use crate::routing::table::{ProtectedPath, Route, RouteAction, RouteOrder, RouteRank};
 use crate::translate::ingress_routes::{REFUSAL, translate_middlewares};
 use crate::translate::routing_builder::{IssuerOptions, RoutingBuilder, TlsRequest};
 

@@ -1,9 +1,9 @@
 //! Parses the rules of IngressRoutes, in the syntax of Traefik 2 and 3. A rule is an expression of Go.
 
 use http::HeaderName;
+use ingress_server::routing::request_matcher::{RuleExpression, TextMatcher, compile_regex};
 use regex::Regex;
 
-use crate::routing::request_matcher::{RuleExpression, TextMatcher, compile_regex};
 use crate::translate::annotations::parse_network;
 
 /// Limits parentheses and negations, and thereby the recursion of the parser and of each request.

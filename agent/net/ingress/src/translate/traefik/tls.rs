@@ -7,6 +7,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ingress_server::auth::client_authority::ClientAuthority;
+use ingress_server::auth::client_certificates::{
+    CertificateRequirement, ClientCertificateOptions, ClientCertificatePolicy,
+};
+use ingress_server::routing::namespaced_name::NamespacedName;
+use ingress_server::routing::request_matcher::{PathMatcher, RequestMatcher};
+use ingress_server::routing::table::{HandshakeRules, Route, RouteOrder, RouteRank};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde::Deserialize;
@@ -16,13 +23,6 @@ use super::objects::{
     TlsHost, TraefikError, TraefikKind, TraefikObject, ignored_fields, nodes_replace_traefik,
 };
 use super::transports::report_ignored_fields;
-use crate::auth::client_authority::ClientAuthority;
-use crate::auth::client_certificates::{
-    CertificateRequirement, ClientCertificateOptions, ClientCertificatePolicy,
-};
-use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{PathMatcher, RequestMatcher};
-use crate::routing::table::{HandshakeRules, Route, RouteOrder, RouteRank};
 use crate::translate::ingress_routes::REFUSAL;
 use crate::translate::routing_builder::{IssuerOptions, RoutingBuilder, SecretProblem, TlsRequest};
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ingress_server::routing::backend::{BackendHost, WeightedBackend};
+use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::objects::{TraefikError, TraefikKind, ignored_fields};
-use crate::routing::backend::{BackendHost, WeightedBackend};
-use crate::routing::namespaced_name::NamespacedName;
 use crate::translate::annotations::IngressAnnotations;
 use crate::translate::routing_builder::RoutingBuilder;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api_client::testing::{FakeApiServer, RequestFault};
 use certificate_rules::{MANAGED_LABEL, MANAGED_LABEL_VALUE, PUBLISHED_KEY};
+use ingress_server::routing::namespaced_name::NamespacedName;
 use jiff::Timestamp;
 use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
 use rustls::pki_types::CertificateDer;
@@ -15,7 +16,6 @@ use crate::ingress_controller::site_faults::{fault_of_problem, find_expiry_fault
 use crate::ingress_controller::site_snapshot::{
     build_snapshot, list_cert_manager_secrets, list_current_certificates,
 };
-use crate::routing::namespaced_name::NamespacedName;
 use crate::tests::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, ingress, service, start_application,
 };

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use http::HeaderName;
 use http::header::STRICT_TRANSPORT_SECURITY;
+use ingress_server::routing::cors::CorsPolicy;
+use ingress_server::routing::filters::RequestFilter;
+use ingress_server::routing::filters::headers::{HeaderChanges, HeadersFilter, hsts_value};
+use ingress_server::routing::filters::redirects::{RedirectFilter, UrlChange};
 use serde::Deserialize;
 
 use super::specs::MiddlewareError;
-use crate::routing::cors::CorsPolicy;
-use crate::routing::filters::RequestFilter;
-use crate::routing::filters::headers::{HeaderChanges, HeadersFilter, hsts_value};
-use crate::routing::filters::redirects::{RedirectFilter, UrlChange};
 use crate::translate::annotations::is_connection_header;
 
 #[derive(Default, Deserialize)]

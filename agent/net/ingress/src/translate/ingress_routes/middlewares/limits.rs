@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use ingress_server::routing::filters::request_limit::LimitRule;
 use jiff::SignedDuration;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::specs::{MiddlewareError, parse_spec};
-use crate::routing::filters::request_limit::LimitRule;
 
 /// Keeps the times of the counters far from an overflow.
 const MAX_PERIOD: Duration = Duration::from_secs(366 * 24 * 3600);
