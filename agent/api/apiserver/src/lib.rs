@@ -51,6 +51,7 @@ use admission::AdmissionChain;
 use api_client::ApiClient;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::Full;
 use prometheus_text::MetricsText;
 use service_account_tokens::ServiceAccountTokens;
@@ -118,8 +119,10 @@ impl ApiServer {
 
     /// Answers a request. The listener adds the authenticated user to the request's extensions; without a
     /// user, the request is anonymous.
-    pub async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        self.requests.handle(request).await
+    ///
+    /// Without the box, each crate that awaits the future would compile its own copy of the request path.
+    pub fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(self.requests.handle(request))
     }
 
     /// Answers a request of another component in that component's task. The work of both would occupy a shared thread
