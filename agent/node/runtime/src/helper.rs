@@ -1,8 +1,9 @@
 //! Starts the helper processes. Those that run containers and commands first close inherited file descriptors
-//! and protect the agent's binary from changes.
+//! and enter a mount namespace of their own.
 
 pub(crate) mod bind_mounts;
 pub(crate) mod bundle_setup;
+pub(crate) mod command;
 pub(crate) mod container_executor;
 pub(crate) mod control_socket;
 pub(crate) mod dev_mounts;
@@ -13,8 +14,9 @@ pub(crate) mod process_isolation;
 pub(crate) mod process_stdio;
 pub(crate) mod shim;
 pub(crate) mod shim_io;
+pub(crate) mod shim_spawner;
 
-use std::ffi::OsString;
+use std::ffi::{CStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -31,42 +33,45 @@ use crate::image::layers::unpacker;
 /// Must be called at the start of `main`, because the helpers work only in a process with one thread.
 pub fn run_helper_subcommand(args: &[OsString]) -> Option<i32> {
     match args.get(1)?.to_str()? {
-        name @ "shim" => Some(run_container_helper(name, args, shim::run_shim)),
-        name @ "exec" => Some(run_container_helper(name, args, exec::run_exec_helper)),
+        name @ "shim" => Some(report_result(name, run_shim_subcommand())),
+        name @ "exec" => {
+            Some(args.get(2).map_or(64, |dir| report_result(name, run_exec_subcommand(dir.into()))))
+        }
         "unpack" => Some(unpacker::run_unpack_helper()),
         user_namespace::HELPER_SUBCOMMAND => Some(user_namespace::run_namespaces_helper()),
         _ => None,
     }
 }
 
-/// Runs a helper that works on one container. `args` is the whole command line: program, subcommand,
-/// container directory.
-fn run_container_helper(
-    name: &str,
-    args: &[OsString],
-    run: fn(&ContainerBundle, &RecordedErrors, OwnedFd) -> io::Result<()>,
-) -> i32 {
-    let Some(dir) = args.get(2).map(|d| ContainerBundle::new(PathBuf::from(d))) else { return 64 };
-    match prepare_process(&dir, args)
-        .and_then(|(recorded_errors, control)| run(&dir, &recorded_errors, control))
-    {
-        Ok(()) => 0,
-        Err(e) => {
-            eprintln!("{name} {}: {e}", dir.path().display());
-            1
-        }
-    }
+/// Prints the error of a helper, if there is one, and returns the exit code.
+fn report_result(subcommand: &str, result: io::Result<()>) -> i32 {
+    let Err(error) = result else { return 0 };
+    eprintln!("{subcommand}: {error}");
+    1
 }
 
-fn prepare_process(dir: &ContainerBundle, args: &[OsString]) -> io::Result<(RecordedErrors, OwnedFd)> {
+fn run_shim_subcommand() -> io::Result<()> {
     process_isolation::close_inherited_fds()?;
+    let Some(container_dir) = shim_spawner::fork_shims()? else { return Ok(()) };
+    let bundle = ContainerBundle::new(container_dir);
+    let volumes = BidirectionalVolumes::copy_from_host(&bundle)?;
+    let (recorded_errors, control) = prepare_process(c"bramble-shim")?;
+    volumes.attach_copies()?;
+    shim::run_shim(&bundle, &recorded_errors, control)
+}
+
+fn run_exec_subcommand(container_dir: PathBuf) -> io::Result<()> {
+    process_isolation::close_inherited_fds()?;
+    let (recorded_errors, control) = prepare_process(c"bramble-exec")?;
+    exec::run_exec_helper(&ContainerBundle::new(container_dir), &recorded_errors, control)
+}
+
+fn prepare_process(name: &CStr) -> io::Result<(RecordedErrors, OwnedFd)> {
+    process_isolation::check_program_is_read_only()?;
+    rustix::thread::set_name(name)?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    // Fails if `enter_mount_namespace` has run this program again. The process has its own session then.
-    let _ = rustix::process::setsid();
-    process_isolation::enter_mount_namespace(&dir.join("program"), args, || {
-        let is_shim = args.get(1).is_some_and(|name| name == "shim");
-        if is_shim { BidirectionalVolumes::copy_from_host(dir) } else { Ok(BidirectionalVolumes::default()) }
-    })?;
+    rustix::process::setsid()?;
+    process_isolation::unshare_mount_namespace()?;
     let library_errors = error_recorder::record_errors()?;
     nix::sys::prctl::set_child_subreaper(true)?;
     Ok((library_errors, take_control_socket()?))

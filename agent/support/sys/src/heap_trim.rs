@@ -42,8 +42,8 @@ pub async fn trim_memory_periodically() {
     }
 }
 
-/// Returns the processor time that the trim took.
-fn trim_memory() -> Duration {
+/// Gives the free pages of the heap back to the kernel. Returns the processor time that the trim took.
+pub fn trim_memory() -> Duration {
     let thread_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let start = thread_time();
     // SAFETY: any thread can call `malloc_trim` at any time.

@@ -12,7 +12,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::termios::Winsize;
-use sys::run_blocking;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, Interest, ReadBuf};
 use tokio::net::UnixStream;
@@ -23,7 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::api::{ExecSpec, ProcessStreams, RuntimeError, TerminalSize};
 use crate::container::attach_protocol::{AttachFrame, AttachFrameDecoder};
 use crate::container::supervisor::ContainerEntry;
-use crate::helper::control_socket::{self, ControlSocket, HelperReport};
+use crate::helper::command::spawn_helper;
+use crate::helper::control_socket::HelperReport;
 
 /// Bytes that are buffered in each direction.
 const STREAM_BUFFER_BYTES: usize = 64 << 10;
@@ -88,22 +88,10 @@ pub(crate) async fn start_exec(
     if spec.command.is_empty() {
         return Err(RuntimeError::StartFailed("no command specified".into()));
     }
-    let (agent_socket, helper_socket) =
-        control_socket::create_socket_pair().map_err(|e| start_error("create a socket", &e))?;
-    let mut command = tokio::process::Command::new(helper);
-    command
-        .arg("exec")
-        .arg(entry.dir.path())
-        .env_clear()
-        .current_dir("/")
-        .stdin(helper_socket)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    // Blocks until the kernel has loaded the program.
-    let mut child =
-        run_blocking(move || command.spawn()).await.map_err(|e| start_error("run the exec helper", &e))?;
-    let control = ControlSocket::new(agent_socket).map_err(|e| start_error("register the socket", &e))?;
-    control.send(&spec).await.map_err(|e| start_error("send the command to the exec helper", &e))?;
+    let dir = entry.dir.path().to_owned();
+    let spawn = spawn_helper(helper, move |command| command.arg("exec").arg(dir).stderr(Stdio::null()));
+    let (control, mut child) = spawn.await.map_err(|e| start_error("run the exec helper", &e))?;
+    control.send(&spec, &[]).await.map_err(|e| start_error("send the command to the exec helper", &e))?;
     let Ok(report) = tokio::time::timeout(EXEC_START_TIMEOUT, control.receive_report()).await else {
         // The helper hangs and does not read its socket yet, so closing the socket would not end it.
         let _ = child.start_kill();

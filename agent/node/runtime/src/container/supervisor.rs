@@ -5,8 +5,6 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +20,9 @@ use crate::api::{ContainerExit, ContainerSpec, ProcessUser, RuntimeContainer, Ru
 use crate::cgroup::{CgroupHierarchy, join_cgroup_path};
 use crate::config::RuntimeConfig;
 use crate::container::bundle::{ContainerBundle, ProcessIdentity, ShimJob, ShimState};
-use crate::helper::control_socket::{self, ControlSocket, HelperReport, StartRequest};
+use crate::helper::control_socket::{ControlSocket, HelperReport, StartRequest};
 use crate::helper::shim::START_ERROR_EXIT_CODE;
+use crate::helper::shim_spawner::{ShimSpawner, SpawnedShim, SpawnerProcess};
 
 /// If a container has not started after this time, its shim is killed.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -95,6 +94,7 @@ impl ContainerEntry {
 pub(crate) struct ContainerSupervisor {
     config: RuntimeConfig,
     hierarchy: Arc<CgroupHierarchy>,
+    shim_spawner: ShimSpawner,
     entries: Mutex<HashMap<String, Arc<ContainerEntry>>>,
 }
 
@@ -114,7 +114,8 @@ impl ContainerSupervisor {
             sys::ignore_disk_failure(fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)))
                 .map_err(node_error)?;
         }
-        let supervisor = Self { config: config.clone(), hierarchy, entries: Mutex::default() };
+        let shim_spawner = ShimSpawner::new(config.helper_program.clone());
+        let supervisor = Self { config: config.clone(), hierarchy, shim_spawner, entries: Mutex::default() };
         for entry in fs::read_dir(config.containers_dir()).map_err(node_error)? {
             let dir = ContainerBundle::new(entry.map_err(node_error)?.path());
             match dir.read_shim_job() {
@@ -161,17 +162,14 @@ impl ContainerSupervisor {
     }
 
     /// Waits in the background until the shim has ended, and then records the container's exit.
-    fn watch_shim(&self, entry: Arc<ContainerEntry>, shim: OwnedFd, mut child: Option<Child>) {
+    fn watch_shim(&self, entry: Arc<ContainerEntry>, shim: OwnedFd, spawner: Option<Arc<SpawnerProcess>>) {
         let hierarchy = Arc::downgrade(&self.hierarchy);
         tokio::spawn(async move {
             if let Err(e) = sys::wait_for_process_exit(shim).await {
                 tracing::error!(container = entry.job.spec.id, error = %e, "failed to wait for shim");
             }
+            drop(spawner);
             let record_task = tokio::task::spawn_blocking(move || {
-                if let Some(child) = &mut child {
-                    // The shim has ended, so `wait` does not block. It only reaps the zombie process.
-                    let _ = child.wait();
-                }
                 // If this runtime was closed in the meantime, the next one records the exit.
                 if let Some(hierarchy) = hierarchy.upgrade() {
                     record_exit(&entry, &hierarchy, entry.dir.read_state().as_ref());
@@ -259,13 +257,12 @@ impl ContainerSupervisor {
     /// Spawns a shim and starts the container in a background task, which continues if the caller stops
     /// waiting.
     async fn spawn_shim(&self, entry: &Arc<ContainerEntry>) -> io::Result<JoinHandle<Result<(), ShimError>>> {
-        let (program, dir) = (self.config.helper_program.clone(), entry.dir.path().to_owned());
-        let (agent_socket, child) = run_blocking(move || spawn_shim_process(&program, &dir)).await?;
-        let control = ControlSocket::new(agent_socket)?;
-        let shim = rustix::process::Pid::from_child(&child);
-        let pidfd = rustix::process::pidfd_open(shim, rustix::process::PidfdFlags::empty())?;
+        let log_path = entry.dir.join("shim.log");
+        let log = run_blocking(move || fs::File::options().create(true).append(true).open(log_path)).await?;
+        let SpawnedShim { control, pidfd, spawner } =
+            self.shim_spawner.spawn_shim(entry.dir.path(), &log.into()).await?;
         let timeout_pidfd = pidfd.try_clone()?;
-        self.watch_shim(entry.clone(), pidfd, Some(child));
+        self.watch_shim(entry.clone(), pidfd, Some(spawner));
         let entry = entry.clone();
         Ok(tokio::spawn(async move {
             let result = tokio::time::timeout(START_TIMEOUT, start_through_shim(&control, &entry)).await;
@@ -304,22 +301,6 @@ impl ContainerSupervisor {
         };
         remove_files_of_ended(self.get(id)?, remove_layer).await
     }
-}
-
-/// Blocks until the kernel has loaded the program. Returns the agent's end of the control socket.
-fn spawn_shim_process(program: &Path, container_dir: &Path) -> io::Result<(OwnedFd, Child)> {
-    let (agent_socket, helper_socket) = control_socket::create_socket_pair()?;
-    let log = fs::OpenOptions::new().create(true).append(true).open(container_dir.join("shim.log"))?;
-    let child = std::process::Command::new(program)
-        .arg("shim")
-        .arg(container_dir)
-        .env_clear()
-        .current_dir("/")
-        .stdin(helper_socket)
-        .stdout(Stdio::null())
-        .stderr(log)
-        .spawn()?;
-    Ok((agent_socket, child))
 }
 
 async fn remove_files_of_ended(
@@ -387,7 +368,7 @@ async fn start_through_shim(control: &ControlSocket, entry: &ContainerEntry) -> 
         HelperReport::Failed(reason) => return Err(ShimError::StartFailed(reason)),
         other => return Err(ShimError::UnexpectedMessage(other)),
     }
-    control.send(&StartRequest).await.map_err(ShimError::Write)?;
+    control.send(&StartRequest, &[]).await.map_err(ShimError::Write)?;
     match next_report().await?.0 {
         HelperReport::Started { pid, at } => {
             let state = entry.dir.read_state();

@@ -167,7 +167,7 @@ fn volume_copy_path(dir: &ContainerBundle, index: usize) -> PathBuf {
 
 /// Copies of the volumes with `Bidirectional` mount propagation. They are made in the host's mount namespace,
 /// because mounts do not propagate from the shim's namespace to the host.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct BidirectionalVolumes(Vec<(PathBuf, bool, OwnedFd)>);
 
 impl BidirectionalVolumes {

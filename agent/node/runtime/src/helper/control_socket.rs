@@ -17,6 +17,8 @@ const MAX_MESSAGE_FDS: usize = 3;
 /// Messages from a helper process to the agent.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) enum HelperReport {
+    /// The first message of a shim. It carries a pidfd of the shim.
+    Forked,
     /// The shim has written `state.json` and waits for a [`StartRequest`].
     Ready,
     /// The process runs. For `exec`, the message carries the file descriptors of its standard streams.
@@ -81,8 +83,8 @@ impl ControlSocket {
         Ok(Self(sys::register_async_fd(socket, Interest::READABLE | Interest::WRITABLE)?))
     }
 
-    pub(crate) async fn send<T: Serialize>(&self, message: &T) -> io::Result<()> {
-        self.0.async_io(Interest::WRITABLE, |fd| send_message(fd.as_fd(), message, &[])).await
+    pub(crate) async fn send<T: Serialize>(&self, message: &T, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+        self.0.async_io(Interest::WRITABLE, |fd| send_message(fd.as_fd(), message, fds)).await
     }
 
     /// Returns the helper's next message, or `None` if the helper has closed the socket.

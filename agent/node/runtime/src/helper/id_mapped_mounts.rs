@@ -30,6 +30,11 @@ fn set_mount_attributes(tree: &OwnedFd, attributes: &MountAttr, flags: u32) -> i
         .map_err(io::Error::other)
 }
 
+pub(crate) fn make_mount_read_only(tree: &OwnedFd, flags: u32) -> io::Result<()> {
+    let attributes = MountAttr { attr_set: MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    set_mount_attributes(tree, &attributes, flags)
+}
+
 fn map_ids(tree: &OwnedFd, namespace: &UserNamespace, flags: u32) -> io::Result<()> {
     let file = File::open(&namespace.path)?;
     let userns_fd = file.as_raw_fd().cast_unsigned().into();
@@ -109,8 +114,7 @@ fn expose_mount(mount: &Mount, path: &Path, namespace: Option<&UserNamespace>) -
     }
     // The mount becomes read-only here. If the pod's own process set the flag, the pod's root user could clear it.
     if mount.read_only {
-        let attributes = MountAttr { attr_set: MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
-        set_mount_attributes(&tree, &attributes, if mount.recursive_read_only { AT_RECURSIVE } else { 0 })?;
+        make_mount_read_only(&tree, if mount.recursive_read_only { AT_RECURSIVE } else { 0 })?;
     }
     create_mount_point(metadata.is_dir(), path)?;
     attach_mount_tree(&tree, path)

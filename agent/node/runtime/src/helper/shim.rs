@@ -69,6 +69,7 @@ pub(crate) fn run_shim(
                 &[],
             );
             drop(control);
+            sys::heap_trim::trim_memory();
             container.supervise_until_exit(bundle, &job, &hierarchy)
         }
         Err(error) => {

@@ -10,3 +10,4 @@ mod images;
 mod lifecycle;
 mod logs;
 mod registries;
+mod shim_spawner;
