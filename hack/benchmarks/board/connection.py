@@ -33,9 +33,9 @@ def set_network_namespace(namespace: IO[str]) -> None:
 
 
 @contextmanager
-def entered_lan() -> Generator[None]:
-    """Moves this thread into the network of the nodes. Its new threads and processes start there, too."""
-    with open("/proc/thread-self/ns/net") as original, open(f"/run/netns/{lab.CLUSTER.name}-lan") as lan:
+def entered_lan(network: str = "lan") -> Generator[None]:
+    """Moves this thread into the network of the nodes, or of one node such as `n1`. Its new threads and processes start there."""
+    with open("/proc/thread-self/ns/net") as original, open(f"/run/netns/{lab.CLUSTER.name}-{network}") as lan:
         set_network_namespace(lan)
         try:
             yield

@@ -3,8 +3,10 @@
 python3 -m benchmarks.clients.large_image http://HOST:PORT NAME MEBIBYTES
 """
 
+import base64
 import gzip
 import hashlib
+import http.client
 import json
 import os
 import sys
@@ -17,7 +19,20 @@ import build
 import push
 
 
-def push_image(url: str, name: str, files: dict[str, bytes], is_compressed: bool = False) -> None:
+class AuthenticatedClient(push.RegistryClient):
+    """A client for the built-in registry, whose password is a token."""
+
+    def __init__(self, url: str, token: str) -> None:
+        super().__init__(url)
+        self.credentials = {"Authorization": f"Basic {base64.b64encode(f'bench:{token}'.encode()).decode()}"}
+
+    def send_request(
+        self, method: str, path: str, body: bytes = b"", headers: push.Headers | None = None
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        return super().send_request(method, path, body, self.credentials | (headers or {}))
+
+
+def push_image(url: str, name: str, files: dict[str, bytes], is_compressed: bool = False, token: str | None = None) -> None:
     out = REPO / "out/images"
     layout = build.ImageLayout(out / "layout")
     manifest = json.loads(layout.read_blob(build.load_image_descriptors(out)["library/busybox"]["digest"]))
@@ -38,7 +53,8 @@ def push_image(url: str, name: str, files: dict[str, bytes], is_compressed: bool
     manifest["config"] = add_blob(build.canonical_json(config), "config.v1+json")
     manifest["layers"].append(add_blob(gzip.compress(archive, compresslevel=1), "layer.v1.tar+gzip") if is_compressed else layer)
     descriptor = add_blob(build.canonical_json(manifest), "manifest.v1+json")
-    push.RegistryClient(url).push_image(name, "latest", descriptor, lambda digest: blobs.get(digest) or layout.read_blob(digest))
+    client = AuthenticatedClient(url, token) if token else push.RegistryClient(url)
+    client.push_image(name, "latest", descriptor, lambda digest: blobs.get(digest) or layout.read_blob(digest))
 
 
 def main(url: str, name: str, mebibytes: str) -> None:

@@ -1,1 +1,1 @@
-"""Benchmarks of nodes that fail, or lack resources."""
+"""Benchmarks of nodes that fail, age, or lack resources."""

@@ -1,0 +1,1 @@
+"""Checks that nothing grows with the age of a cluster."""
