@@ -184,8 +184,10 @@ def agent_processes() -> dict[int, list[int]]:
 class ApiClient:
     """Connects to the API as administrator, through the forwarder on the machine's loopback address."""
 
-    def __init__(self) -> None:
-        text = (CLUSTER.directory / "kubeconfig").read_text()
+    def __init__(self, directory: Path | None = None) -> None:
+        """`directory` has the kubeconfig of a cluster that hack/up did not start."""
+        directory = directory or CLUSTER.directory
+        text = (directory / "kubeconfig").read_text()
         self.port = int(first_match(r"server: \"?https://127.0.0.1:(\d+)", text))
 
         def decode_field(name: str) -> str:
@@ -196,7 +198,7 @@ class ApiClient:
             pem.write(decode_field("client-certificate-data") + decode_field("client-key-data"))
             pem.flush()
             self.context.load_cert_chain(pem.name)
-        self.files = {name: CLUSTER.directory / f"bench-{name}.pem" for name in ("ca", "cert", "key")}
+        self.files = {name: directory / f"bench-{name}.pem" for name in ("ca", "cert", "key")}
         for name, path in (("ca", "certificate-authority"), ("cert", "client-certificate"), ("key", "client-key")):
             self.files[name].write_text(decode_field(f"{path}-data"))
 

@@ -7,11 +7,14 @@ from pathlib import Path
 from benchmarks.harness.lab import run_command
 
 
+def target_directory() -> Path:
+    return Path(json.loads(run_command("cargo", "metadata", "--format-version=1", "--no-deps"))["target_directory"])
+
+
 def build_program(name: str, directory: str, *options: str) -> Path:
     print(f"building {name}", file=sys.stderr, flush=True)
     run_command("cargo", "build", "-q", "--locked", "--workspace", "--bin", name, *options)
-    target = json.loads(run_command("cargo", "metadata", "--format-version=1", "--no-deps"))["target_directory"]
-    return Path(target) / directory / name
+    return target_directory() / directory / name
 
 
 def measured_program(name: str, path: str | None) -> Path:

@@ -1,0 +1,1 @@
+"""How many applications fit on a card in QEMU."""
