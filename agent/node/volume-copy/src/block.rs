@@ -8,7 +8,11 @@ use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 use twox_hash::XxHash3_64;
 
+use crate::error::ignore_media_error;
+
 pub(crate) const BLOCK_BYTES: usize = 8 << 10;
+/// The unit in which ext4 writes.
+const PAGE_BYTES: usize = 4 << 10;
 /// Hashes are exchanged for one segment of a file at a time.
 pub(crate) const SEGMENT_BLOCKS: u64 = 4096;
 pub(crate) const ZERO_BLOCK_HASH: u64 = 0;
@@ -29,7 +33,7 @@ pub(crate) fn block_count(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES as u64)
 }
 
-/// A hash is compared with one other hash only, and each transfer has a new seed. So 64 bits are enough.
+/// A hash is compared with one other hash only, and pods do not know the seed. So 64 bits are enough.
 pub(crate) fn hash_block(seed: u64, block: &Block) -> u64 {
     if *block == ZERO_BLOCK { ZERO_BLOCK_HASH } else { XxHash3_64::oneshot_with_seed(seed, block).max(1) }
 }
@@ -63,6 +67,28 @@ pub(crate) fn write_block(file: &File, index: u64, data: &[u8]) -> io::Result<()
         }
     }
     file.write_all_at(data, block_offset(index))
+}
+
+/// Fills up `data`, which is at most one block long, with zeros.
+pub(crate) fn pad_block(data: &[u8]) -> Block {
+    let mut block = ZERO_BLOCK;
+    block[..data.len()].copy_from_slice(data);
+    block
+}
+
+/// Makes a block begin with `data`, and writes only the pages that differ. The caller sets the size of the file.
+pub(crate) fn write_changed_pages(file: &File, index: u64, data: &[u8]) -> io::Result<()> {
+    let mut old_block = ZERO_BLOCK;
+    if ignore_media_error(read_block(file, index, &mut old_block))?.is_none() {
+        // To write a part of a page, the kernel would read the bad sector again.
+        return file.write_all_at(&pad_block(data), block_offset(index));
+    }
+    for (start, page) in (0..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
+        if !old_block[start..].starts_with(page) {
+            file.write_all_at(page, block_offset(index) + start as u64)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the first block from `index` on that is not a hole. On ext4, this also waits for writes that have begun.

@@ -7,7 +7,7 @@ use std::io;
 use rustix::fs::Advice;
 use twox_hash::XxHash3_64;
 
-use crate::block::{BLOCK_BYTES, ZERO_BLOCK, find_data_block, read_block};
+use crate::block::{BLOCK_BYTES, ZERO_BLOCK, find_data_block, pad_block, read_block};
 
 /// The number of blocks that are read at a time: 8 MiB, which an SD card reads in less than a second.
 pub(crate) const PART_BLOCKS: u64 = 1024;
@@ -20,9 +20,7 @@ pub(crate) fn checksum_block(index: u64, data: &[u8]) -> u64 {
     if data.len() == BLOCK_BYTES {
         return XxHash3_64::oneshot_with_seed(index, data);
     }
-    let mut block = ZERO_BLOCK;
-    block[..data.len()].copy_from_slice(data);
-    XxHash3_64::oneshot_with_seed(index, &block)
+    XxHash3_64::oneshot_with_seed(index, &pad_block(data))
 }
 
 pub(crate) fn checksum_bytes(bytes: &[u8]) -> u64 {

@@ -4,6 +4,7 @@ use std::io::{self, BufReader, Read, Write};
 
 use prost::{Message, Oneof};
 use rustix::fs::FileType;
+use twox_hash::XxHash3_64;
 
 use crate::error::{CopyError, Result};
 
@@ -36,6 +37,13 @@ pub struct CopyOrigin {
     /// The size of the directory, for which the receiver makes room. It is zero if the sender has not measured it.
     #[prost(uint64, tag = "8")]
     pub source_bytes: u64,
+}
+
+impl CopyOrigin {
+    /// The seed of hashes that the receiver stores between transfers. With any other seed, the receiver reads its objects.
+    pub(crate) fn stable_seed(&self) -> u64 {
+        XxHash3_64::oneshot(&self.directory_id.to_le_bytes())
+    }
 }
 
 /// The first message of a connection. [`CopyChannel::refuse`] can answer each request.

@@ -1,6 +1,7 @@
 //! Receives the changes since the previous copy, and commits them together.
 
 mod content;
+mod digest_tables;
 mod new_inodes;
 mod prebuilt;
 
@@ -18,8 +19,8 @@ use crate::error::{CopyError, Result, file_error};
 use crate::inode_map::InodeSet;
 use crate::protocol::{CopyChannel, CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::store::{
-    CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_LISTING_BYTES, ObjectPatch, ReadSource,
-    now_seconds, shard_of,
+    CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_IN_PLACE_FILES, MAX_LISTING_BYTES, ObjectPatch,
+    ReadSource, ReusableFiles, now_seconds, shard_of,
 };
 
 #[derive(Clone, Copy)]
@@ -44,6 +45,8 @@ struct PendingCopy<'a> {
     listings: HashMap<u64, ListingSummary>,
     new_inodes: NewInodes<'a>,
     content: PendingContent<'a>,
+    /// Set before the first write to `pending`.
+    reusable_files: Option<ReusableFiles>,
 }
 
 /// Answers [`crate::PeerRequest::Copy`]. The sender is told about errors.
@@ -83,8 +86,10 @@ fn receive_transfer(
         }
         let mut copy = PendingCopy::begin(store, base, prebuilt, channel)?;
         let result = copy.serve_requests(origin, channel);
-        if result.as_ref().is_err_and(CopyError::is_lack_of_space) && !store.has_journal() {
-            copy.discard()?;
+        if let Err(error) = &result
+            && !store.has_journal()
+        {
+            copy.discard(error)?;
         }
         result.and_then(|()| channel.reply(Vec::new()))
     };
@@ -135,6 +140,7 @@ impl<'a> PendingCopy<'a> {
             listings: HashMap::new(),
             new_inodes: NewInodes::new(store),
             content: PendingContent::new(store),
+            reusable_files: None,
         };
         if copy.has_base {
             return channel.confirm_base().map(|()| copy);
@@ -161,6 +167,9 @@ impl<'a> PendingCopy<'a> {
             let is_trusted = self.previous_info.is_some()
                 && inode.content_checksum.is_some()
                 && !self.damaged_ids.contains(&inode.id);
+            if is_trusted {
+                self.content.tables.allow(inode);
+            }
             versions.extend([inode.id, if is_trusted { inode.version } else { UNSETTLED_VERSION }]);
         }
         if shard.is_damaged {
@@ -187,13 +196,17 @@ impl<'a> PendingCopy<'a> {
             match request {
                 SenderRequest::WriteBlock(block) => {
                     let is_patch = self.previous_ids.contains(block.id);
-                    write_result = write_result.and_then(|()| self.content.write_block(&block, is_patch))
+                    write_result = write_result
+                        .and_then(|()| self.prepare_writes())
+                        .and_then(|()| self.content.write_block(&block, is_patch))
                 }
                 SenderRequest::WriteInode(inode) => {
                     self.record_type(&inode);
                     write_result = write_result.and_then(|()| self.new_inodes.insert(&inode));
                 }
-                SenderRequest::ReadHashes(query) => channel.reply(self.content.read_hashes(&query)?)?,
+                SenderRequest::ReadHashes(query) => {
+                    channel.reply(self.content.read_hashes(&query, origin.stable_seed())?)?
+                }
                 SenderRequest::CheckWrites(_) => {
                     self.check_free_space().and_then(|()| channel.reply(Vec::new()))?
                 }
@@ -221,9 +234,17 @@ impl<'a> PendingCopy<'a> {
         })
     }
 
-    fn discard(&self) -> Result<()> {
+    fn prepare_writes(&mut self) -> Result<()> {
+        if self.reusable_files.is_none() {
+            self.reusable_files = Some(self.store.prepare_reuse()?);
+        }
+        Ok(())
+    }
+
+    /// After a failed write, the page cache may differ from the disk, so the next transfer must not reuse `pending`.
+    fn discard(&self, error: &CopyError) -> Result<()> {
         self.store.remove_directory("pending")?;
-        self.store.remove_other_objects(&self.previous_ids)
+        if error.is_lack_of_space() { self.store.remove_other_objects(&self.previous_ids) } else { Ok(()) }
     }
 
     /// Returns the inodes to keep, and the directories whose listing is damaged. Fails if an inode is missing. With a
@@ -288,6 +309,7 @@ impl<'a> PendingCopy<'a> {
         damaged_ids.extend(self.damaged_ids.iter().copied().filter(|id| is_unchanged(*id)));
         let has_checksums = !self.ids_without_checksum.ids().any(is_unchanged);
         let now = now_seconds();
+        self.prepare_writes()?;
         let journal =
             self.prepare_journal(CopyInfo::new(origin, root, now, has_checksums), kept_ids.as_ref())?;
         // The journal has replaced these tables, and needs their memory.
@@ -295,13 +317,30 @@ impl<'a> PendingCopy<'a> {
         if let Some(prebuilt) = &mut self.prebuilt {
             prebuilt.record_commit(self.store, self.new_inodes.positions.ids(), &journal.info);
         }
-        damaged_ids.extend(self.store.commit(&journal)?);
+        damaged_ids.extend(self.commit_journal(&journal)?);
         self.store.update_health(|health| {
             health.damaged_ids = damaged_ids;
             // After the clock was set back, the ctime of a changed object would look as if the object was verified.
             health.verification_started_at.take_if(|started_at| *started_at > now);
         })?;
         kept_ids.map_or(Ok(()), |ids| self.store.remove_other_objects(&ids))
+    }
+
+    /// Returns the inodes whose changes were lost to damage.
+    fn commit_journal(&self, journal: &CommitJournal) -> Result<Vec<u64>> {
+        // A move finds the objects to check by their ctime, and a repair must not skip pages that look intact.
+        let is_regular = self.previous_info.is_some()
+            && !journal.info.origin.is_final
+            && self.damaged_ids.is_empty()
+            && self.damaged_shards.is_empty();
+        let is_small = self.new_inodes.positions.len() <= MAX_IN_PLACE_FILES
+            && self.store.list_small_pending().is_some();
+        let Some(reusable) = self.reusable_files.as_ref().filter(|_| is_regular && is_small) else {
+            return self.store.commit(journal);
+        };
+        let new_ids: Vec<u64> =
+            self.new_inodes.positions.ids().filter(|id| !self.previous_ids.contains(*id)).collect();
+        self.store.commit_in_place(journal, &new_ids, reusable)
     }
 
     fn prepare_journal(&self, info: CopyInfo, kept_ids: Option<&InodeSet>) -> Result<CommitJournal> {

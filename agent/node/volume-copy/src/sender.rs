@@ -60,13 +60,18 @@ pub fn send_copy(
     directory: &Path,
     origin: CopyOrigin,
     verifies_first: bool,
-    channel: CopyChannel,
+    mut channel: CopyChannel,
     writers: &dyn VolumeWriters,
 ) -> Result<CopyStatistics> {
-    send_copy_without(directory, origin, verifies_first, HashSet::new(), channel, writers)
+    let seed = origin.stable_seed();
+    channel.queue_begin(origin, verifies_first, None);
+    let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+    sender.content.seed = seed;
+    sender.read_versions()?;
+    send_whole_tree(&mut sender, writers)
 }
 
-/// Like [`send_copy`], without the files and directories at these paths, which begin with `./`.
+/// Sends a copy that is never updated, without the files and directories at these paths, which begin with `./`.
 pub(crate) fn send_copy_without(
     directory: &Path,
     origin: CopyOrigin,

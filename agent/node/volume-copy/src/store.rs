@@ -7,10 +7,13 @@
 //! inodes/SHARD        the metadata of up to 1024 inodes
 //! objects/SHARD/ID    the content of an inode. Those that are not in `inodes` belong to a transfer that has not ended
 //! pending/            changed blocks of objects, and new versions of files in `inodes`
-//! journal             says that `pending` is complete, and how to apply it
+//! journal             says that `pending` is complete, and how to apply it. Without a journal, `pending` means nothing
+//! journal-spare       a file that the next small commit reuses for its journal
+//! digests/ID          a cache of the hashes and checksums of the blocks of a large object
 //! ```
 
 mod health;
+mod in_place;
 mod inode_reader;
 mod journal;
 mod lock;
@@ -27,6 +30,7 @@ use prost::Message;
 use sys::ignore_missing;
 
 pub use self::health::{CopyHealth, now_seconds};
+pub(crate) use self::in_place::{MAX_IN_PLACE_FILES, ReusableFiles};
 pub(crate) use self::inode_reader::InodeReader;
 pub(crate) use self::journal::{CommitJournal, ObjectPatch};
 pub use self::lock::CopyLock;
@@ -74,6 +78,10 @@ impl CopyInfo {
 #[derive(Clone, Debug)]
 pub struct CopyStore {
     pub(crate) path: PathBuf,
+}
+
+fn open_existing(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
 }
 
 pub(crate) fn open_for_writing(path: &Path) -> io::Result<File> {
@@ -168,6 +176,10 @@ impl CopyStore {
         self.path.join(format!("pending/{id}"))
     }
 
+    pub(crate) fn digests_path(&self, id: u64) -> PathBuf {
+        self.path.join(format!("digests/{id}"))
+    }
+
     fn shard_path(&self, shard: u64) -> PathBuf {
         self.path.join(format!("inodes/{shard}"))
     }
@@ -190,6 +202,12 @@ impl CopyStore {
     }
 
     pub(crate) fn remove_other_objects(&self, kept_ids: &InodeSet) -> Result<()> {
+        // The copy does not depend on these files, so their damage must not fail a transfer.
+        for directory in ["digests", "pending"].map(|name| self.path.join(name)) {
+            for id in list_numbers(&directory).into_iter().flatten().filter(|id| !kept_ids.contains(*id)) {
+                let _ = fs::remove_file(directory.join(id.to_string()));
+            }
+        }
         for shard in self.list_object_shards()? {
             for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(*id)) {
                 let path = self.path.join(format!("objects/{shard}/{id}"));

@@ -2,6 +2,7 @@ mod comparison;
 mod damage;
 mod export;
 mod handover;
+pub(crate) mod power_cuts;
 mod snapshot;
 
 use std::collections::BTreeMap;
@@ -85,14 +86,16 @@ impl Fixture {
     ) -> Result<CopyStatistics, CopyError> {
         let (sending_end, receiving_end) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let mut channel = CopyChannel::new(receiving_end);
-                if let Ok(PeerRequest::Copy { origin, verifies_first, .. }) = channel.read_peer_request() {
-                    let _ = receive_copy(&self.store, origin, verifies_first, &mut channel);
-                }
-            });
             let channel = CopyChannel::new(LimitedStream(sending_end, bytes));
-            send_copy(&self.source, origin, verifies_first, channel, &self.writers)
+            let sender =
+                scope.spawn(|| send_copy(&self.source, origin, verifies_first, channel, &self.writers));
+            // The receiver runs in the test's thread, whose reads and syncs a test can observe.
+            let mut channel = CopyChannel::new(receiving_end);
+            if let Ok(PeerRequest::Copy { origin, verifies_first, .. }) = channel.read_peer_request() {
+                let _ = receive_copy(&self.store, origin, verifies_first, &mut channel);
+            }
+            drop(channel);
+            sender.join().unwrap()
         })
     }
 
@@ -248,10 +251,43 @@ fn only_changes_are_sent_and_written() {
 }
 
 #[test]
+fn receiver_reads_only_the_changes_of_a_large_file() {
+    let count_read_bytes = || -> u64 {
+        fs::read_to_string("/proc/thread-self/io")
+            .unwrap()
+            .split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap()
+    };
+    let fixture = Fixture::new();
+    let file = File::create(fixture.source.join("database")).unwrap();
+    // The file has two segments and a hole.
+    [0, 31 << 20]
+        .into_iter()
+        .for_each(|offset| file.write_all_at(&random_bytes(2 << 20, 1), offset).unwrap());
+    // Only the first transfer with another seed reads the object.
+    for (round, directory_id) in (0..).zip([5, 5, 5, 77 << 40, 77 << 40]) {
+        file.write_all_at(b"row", round * (8 << 20)).unwrap();
+        file.set_len((33 << 20) - round * 10_000).unwrap();
+        wait_for_ctime_tick();
+        let (origin, before) = (CopyOrigin { directory_id, ..CopyOrigin::default() }, count_read_bytes());
+        let sent_bytes = fixture.transfer(origin, false, usize::MAX).unwrap().transferred_bytes;
+        let read_bytes = count_read_bytes() - before;
+        assert!(
+            round == 0 || (sent_bytes < 80_000 && (read_bytes < 400_000) == (round != 3)),
+            "{round}: {read_bytes}"
+        );
+    }
+    assert_same_tree(&describe_tree(&fixture.source), &fixture.restore());
+}
+
+#[test]
 fn random_changes_arrive_and_interrupted_transfers_change_nothing() {
     let (fixture, mut random) = (Fixture::new(), rand::rngs::StdRng::seed_from_u64(7));
     fixture.copy();
-    for _ in 0..25 {
+    for _ in 0..60 {
         let previous_tree = describe_tree(&fixture.source);
         for _ in 0..8 {
             let [path, other_path] = [(); 2].map(|()| {

@@ -1,9 +1,10 @@
 //! Writes the blocks of a transfer, and keeps the checksums of the content that a commit would give the objects.
 //!
 //! The sender compares or sends each block of an inode that it sends. So a checksum starts from the blocks as they were
-//! read for the comparison, and then follows the received data. Data that the disk changes later does not match it.
+//! read for the comparison, or from their stored digests, and then follows the received data. Data that the disk changes
+//! later does not match it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -11,9 +12,10 @@ use std::path::Path;
 
 use sys::ignore_missing;
 
+use super::digest_tables::{BlockDigest, DigestTables, MIN_TABLE_BLOCKS};
 use crate::block::{
-    BLOCK_BYTES, Block, SEGMENT_BLOCKS, UNKNOWN_HASH, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count, block_offset,
-    find_data_block, hash_block, read_block, write_block,
+    BLOCK_BYTES, Block, SEGMENT_BLOCKS, ZERO_BLOCK, block_count, block_offset, find_data_block, pad_block,
+    read_block, write_block, write_changed_pages,
 };
 use crate::checksum::checksum_block;
 use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
@@ -66,6 +68,7 @@ pub(super) struct PendingContent<'a> {
     segment_checksums: PartTable,
     open_file: Option<OpenFile>,
     write_back: sys::WriteBack,
+    pub tables: DigestTables<'a>,
 }
 
 fn blocks_of_segment(segment: u64) -> Range<u64> {
@@ -84,7 +87,14 @@ fn discard_after_error(path: &Path, error: io::Error) -> CopyError {
 impl<'a> PendingContent<'a> {
     pub(super) fn new(store: &'a CopyStore) -> Self {
         let (patched_blocks, segment_checksums, open_file, write_back) = Default::default();
-        Self { store, patched_blocks, segment_checksums, open_file, write_back }
+        Self {
+            store,
+            patched_blocks,
+            segment_checksums,
+            open_file,
+            write_back,
+            tables: DigestTables::new(store),
+        }
     }
 
     pub(super) fn has_written(&self) -> bool {
@@ -140,7 +150,12 @@ impl<'a> PendingContent<'a> {
             }
         };
         self.replace_block_checksum(block, open.end_block)?;
-        write_block(&open.file, index, data).map_err(write_error)?;
+        if is_patch && (1..BLOCK_BYTES).contains(&data.len()) {
+            // With whole pages, a reused file keeps its size when a line is appended, so its sync writes no metadata.
+            write_changed_pages(&open.file, index, &pad_block(data)).map_err(write_error)?;
+        } else {
+            write_block(&open.file, index, data).map_err(write_error)?;
+        }
         if is_patch {
             let bits = self.patched_blocks.get(id, index / 64).unwrap_or(0);
             self.patched_blocks.insert(id, index / 64, bits | 1 << (index % 64));
@@ -148,7 +163,33 @@ impl<'a> PendingContent<'a> {
         open.written_bytes += data.len() as u64;
         open.end_block = open.end_block.max(index.saturating_add(1));
         self.open_file = Some(open);
+        self.update_table(block, is_patch)
+    }
+
+    fn update_table(&mut self, &BlockData { id, index, ref data }: &BlockData, is_patch: bool) -> Result<()> {
+        if let Some(seed) = self.tables.seed_of(id) {
+            return self.tables.write(id, index, &[BlockDigest::new(seed, index, Some(&pad_block(data)))]);
+        }
+        // The size of a new object is not known in advance. Its first blocks are still in the page cache.
+        if let Some(seed) = self.tables.seed.filter(|_| !is_patch && index >= MIN_TABLE_BLOCKS) {
+            self.tables.begin_rebuild(id);
+            for segment in BTreeSet::from([0, index / SEGMENT_BLOCKS]) {
+                self.compute_digests(id, segment, seed)?;
+            }
+        }
         Ok(())
+    }
+
+    /// `indexes` are within one segment.
+    fn sum_checksums(&self, id: u64, indexes: Range<u64>) -> Result<u64> {
+        if self.tables.is_valid(id) {
+            return self.tables.sum_checksums(id, indexes);
+        }
+        let mut sum = 0u64;
+        self.visit_blocks(id, indexes, |index, block| {
+            sum = sum.wrapping_add(block.map_or(0, |block| checksum_block(index, block)));
+        })?;
+        Ok(sum)
     }
 
     fn replace_block_checksum(
@@ -156,13 +197,8 @@ impl<'a> PendingContent<'a> {
         &BlockData { id, index, ref data }: &BlockData,
         end_block: u64,
     ) -> Result<()> {
-        let read_checksum = |indexes: Range<u64>| -> Result<u64> {
-            let mut sum = 0u64;
-            self.visit_blocks(id, indexes.start..indexes.end.min(end_block), |index, block| {
-                sum = sum.wrapping_add(block.map_or(0, |block| checksum_block(index, block)));
-            })?;
-            Ok(sum)
-        };
+        let read_checksum =
+            |indexes: Range<u64>| self.sum_checksums(id, indexes.start..indexes.end.min(end_block));
         let segment = index / SEGMENT_BLOCKS;
         let sum = match self.segment_checksums.get(id, segment) {
             Some(sum) => sum,
@@ -208,24 +244,39 @@ impl<'a> PendingContent<'a> {
         read().map_err(file_error("read", &path))
     }
 
+    /// Reads a segment of an object, and updates the object's table. The digests of zeros at the end are missing.
+    fn compute_digests(&mut self, id: u64, segment: u64, seed: u64) -> Result<Vec<BlockDigest>> {
+        let mut digests = Vec::new();
+        self.visit_blocks(id, blocks_of_segment(segment), |index, block| {
+            let digest = BlockDigest::new(seed, index, block);
+            if digest != BlockDigest::default() {
+                digests.resize((index % SEGMENT_BLOCKS) as usize, BlockDigest::default());
+                digests.push(digest);
+            }
+        })?;
+        self.tables.write(id, blocks_of_segment(segment).start, &digests).map(|()| digests)
+    }
+
     pub(super) fn read_hashes(
         &mut self,
         &SegmentQuery { id, segment, seed }: &SegmentQuery,
+        stable_seed: u64,
     ) -> Result<Vec<u64>> {
-        let (mut hashes, mut sum) = (Vec::new(), 0u64);
-        self.visit_blocks(id, blocks_of_segment(segment), |index, block| {
-            let hash = block.map_or(UNKNOWN_HASH, |block| hash_block(seed, block));
-            if hash != ZERO_BLOCK_HASH {
-                hashes.resize((index % SEGMENT_BLOCKS) as usize, ZERO_BLOCK_HASH);
-                hashes.push(hash);
-                sum = sum.wrapping_add(block.map_or(0, |block| checksum_block(index, block)));
-            }
-        })?;
+        if seed == stable_seed && self.segment_checksums.list_parts(id).next().is_none() {
+            self.tables.seed = Some(seed);
+            self.tables.validate(id)?;
+        }
+        let digests = if self.tables.is_valid(id) {
+            self.tables.read(id, blocks_of_segment(segment))?
+        } else {
+            self.compute_digests(id, segment, seed)?
+        };
+        let sum = digests.iter().map(|digest| digest.checksum).fold(0, u64::wrapping_add);
         // After a second query, the sender may compare only the blocks that it has changed.
         if self.segment_checksums.get(id, segment).is_none() {
             self.segment_checksums.insert(id, segment, sum);
         }
-        Ok(hashes)
+        Ok(digests.iter().map(|digest| digest.hash).collect())
     }
 
     /// Blocks that cannot be read are zeros.
@@ -247,7 +298,8 @@ impl<'a> PendingContent<'a> {
         let has_longer_patch = self.is_patched(id)
             && !fs::metadata(self.store.patch_path(id)).is_ok_and(|patch| patch.len() <= size);
         if has_longer_patch || self.store.read_object_size(id)? > size {
-            self.visit_blocks(id, size / BLOCK_BYTES as u64..segments * SEGMENT_BLOCKS, |index, block| {
+            sum = sum.wrapping_sub(self.sum_checksums(id, block_count(size)..segments * SEGMENT_BLOCKS)?);
+            self.visit_blocks(id, size / BLOCK_BYTES as u64..block_count(size), |index, block| {
                 let block = block.unwrap_or(&ZERO_BLOCK);
                 let kept = &block[..size.saturating_sub(block_offset(index)) as usize];
                 sum =

@@ -48,7 +48,7 @@ pub(super) struct ContentSender {
     pub channel: CopyChannel,
     /// Set while the writers are paused.
     pub pause_deadline: Option<Instant>,
-    seed: u64,
+    pub seed: u64,
     /// By inode and segment.
     cached_segments: HashMap<(u64, u64), SegmentHashes>,
     cached_hash_count: usize,

@@ -21,6 +21,9 @@ pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(30);
 const COARSE_CLOCK_TICK: Duration = Duration::from_secs(2);
 /// A file that has changed within this time is likely to change again.
 const RECENT_CHANGE: Duration = Duration::from_secs(60);
+/// A change counts as recent one second longer for each this many bytes. A large file is more likely to change while it is
+/// read, and would then be read a second time unless its writes are tracked.
+const BYTES_PER_RECENT_SECOND: u64 = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassKind {
@@ -189,8 +192,10 @@ impl TreeSender {
         }
         result.changed.add(id);
         let is_new = sent_version.is_none();
+        let extension =
+            Duration::from_secs(if is_new { 0 } else { status.stx_size / BYTES_PER_RECENT_SECOND });
         // All files of a first copy are new, and a recent change says little about a small one.
-        let is_recent = time_since_change(status, SystemTime::now()) < RECENT_CHANGE;
+        let is_recent = time_since_change(status, SystemTime::now()) < RECENT_CHANGE + extension;
         if !self.is_first_pass || (is_recent && (!is_new || ContentSender::is_large_file(status.stx_size))) {
             self.inodes.activate([id]);
         }

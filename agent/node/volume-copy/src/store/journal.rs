@@ -11,7 +11,7 @@ use prost::{DecodeError, Message};
 use sys::ignore_missing;
 use twox_hash::XxHash3_64;
 
-use super::record::{InodeShard, ReadSource, decode_record, encode_record, read_file};
+use super::record::{InodeShard, ReadSource, decode_record, encode_record, overwrite_file, read_file};
 use super::{CopyInfo, CopyStore, INFO_FILES, list_numbers, open_for_writing};
 use crate::block::{ZERO_BLOCK, read_block, write_block};
 use crate::error::{Result, file_error, ignore_media_error};
@@ -123,8 +123,8 @@ impl CopyStore {
     /// Returns the checksum for the journal.
     pub(crate) fn write_pending_shard(&self, shard: u64, inodes: &BTreeMap<u64, Inode>) -> Result<u64> {
         let (path, bytes) = (self.pending_shard_path(shard), InodeShard::encode(inodes));
-        sys::create_private_directory(&self.path.join("pending"))
-            .and_then(|()| fs::write(&path, &bytes))
+        open_for_writing(&path)
+            .and_then(|file| overwrite_file(&file, &bytes))
             .map_err(file_error("write", &path))?;
         Ok(XxHash3_64::oneshot(&bytes))
     }
@@ -132,14 +132,17 @@ impl CopyStore {
     /// Finishes a commit that was interrupted, and discards the changes of a transfer that was. New objects stay, so that
     /// the next transfer need not send them again. The store is also ready for a transfer if the info is damaged.
     pub(crate) fn recover(&self, source: ReadSource) -> Result<Option<CopyInfo>> {
+        let has_journal = self.has_journal();
         if let Some(journal) = self.read_journal()? {
             self.record_damage(self.apply_journal(&journal)?)?;
-        } else if self.has_journal() {
+        } else if has_journal {
             // The journal is damaged, and any of its patches may have been applied.
             self.record_damage(list_numbers(&self.path.join("pending"))?)?;
             self.remove_journal()?;
         }
-        self.remove_directory("pending")?;
+        if has_journal || self.list_small_pending().is_none() {
+            self.remove_directory("pending")?;
+        }
         let info = self.repair_info(source)?;
         if info.is_none() {
             self.remove_directory("inodes")?;
@@ -153,6 +156,10 @@ impl CopyStore {
         self.sync_file_system()?;
         let path = self.path.join("journal");
         sys::write_atomic(&path, &encode_record(journal)).map_err(file_error("write", &path))?;
+        self.finish_commit(journal)
+    }
+
+    pub(super) fn finish_commit(&self, journal: &CommitJournal) -> Result<Vec<u64>> {
         let damaged_ids = self.apply_journal(journal)?;
         self.remove_directory("pending")?;
         Ok(damaged_ids)

@@ -10,12 +10,12 @@ use std::ops::Range;
 use std::path::Path;
 
 use prost::Message;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use rustix::fs::FileType;
 use sys::ignore_missing;
 use twox_hash::XxHash3_64;
 
-use crate::block::{BLOCK_BYTES, ZERO_BLOCK, read_block};
+use crate::block::{BLOCK_BYTES, ZERO_BLOCK, read_block, write_changed_pages};
 use crate::checksum::evict_from_page_cache;
 use crate::error::{Result, file_error, ignore_media_error};
 use crate::protocol::Inode;
@@ -24,6 +24,8 @@ use crate::protocol::Inode;
 const CHECKSUM_KEY: u8 = 15 << 3 | 1;
 /// The protobuf key of field 1 with a length. A shard repeats this field for each inode.
 const INODE_KEY: u8 = 1 << 3 | 2;
+/// The protobuf key of field 14 with a length. Readers of an inode skip this field.
+const PADDING_KEY: u8 = 14 << 3 | 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadSource {
@@ -59,10 +61,33 @@ pub(super) fn read_file(path: &Path, source: ReadSource) -> Result<Option<FileCo
     Ok(content.unwrap_or(Some(FileContent { bytes: Vec::new(), has_read_errors: true })))
 }
 
+/// Writes the pages that differ from the disk. A power cut can leave any mixture of old and new pages.
+pub(super) fn overwrite_file(file: &File, bytes: &[u8]) -> io::Result<()> {
+    evict_from_page_cache(file)?;
+    for (index, data) in (0..).zip(bytes.chunks(BLOCK_BYTES)) {
+        write_changed_pages(file, index, data)?;
+    }
+    if file.metadata()?.len() == bytes.len() as u64 { Ok(()) } else { file.set_len(bytes.len() as u64) }
+}
+
 pub(crate) fn encode_record(message: &impl Message) -> Vec<u8> {
-    let mut record = Vec::with_capacity(9 + message.encoded_len());
+    encode_padded_record(message, &[])
+}
+
+/// The length of the record does not depend on the nanoseconds, so a new mtime does not move the rest of the shard.
+fn encode_inode(inode: &Inode) -> Vec<u8> {
+    let length = match inode.mtime_nanoseconds {
+        0 => 6,
+        nanoseconds => 5 - encoded_len_varint(nanoseconds.into()),
+    };
+    encode_padded_record(inode, &[PADDING_KEY, length as u8, 0, 0, 0, 0, 0, 0][..2 + length])
+}
+
+fn encode_padded_record(message: &impl Message, padding: &[u8]) -> Vec<u8> {
+    let mut record = Vec::with_capacity(9 + message.encoded_len() + padding.len());
     record.resize(9, CHECKSUM_KEY);
     message.encode_raw(&mut record);
+    record.extend_from_slice(padding);
     let checksum = XxHash3_64::oneshot(&record[9..]);
     record[1..9].copy_from_slice(&checksum.to_le_bytes());
     record
@@ -93,7 +118,7 @@ impl InodeShard {
     /// Each inode is a record of its own, so that a flipped bit loses only one inode.
     pub(super) fn encode(inodes: &BTreeMap<u64, Inode>) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for record in inodes.values().map(encode_record) {
+        for record in inodes.values().map(encode_inode) {
             bytes.push(INODE_KEY);
             encode_varint(record.len() as u64, &mut bytes);
             bytes.extend(record);

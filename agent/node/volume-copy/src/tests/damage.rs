@@ -359,3 +359,84 @@ fn dead_sender_ends_the_verification() {
     assert!(matches!(result, Err(CopyError::Connection(_))));
     assert_eq!(fixture.store.read_health().unwrap().verified_at, None);
 }
+
+impl Fixture {
+    /// The file `database` has a table of digests, and the copy has the spare files of a small commit.
+    fn with_copied_database() -> (Self, File) {
+        let fixture = Self::new();
+        let mut file = File::create(fixture.source.join("database")).unwrap();
+        for length in [300_000, 10] {
+            file.write_all(&random_bytes(length, 1)).unwrap();
+            fixture.copy();
+        }
+        (fixture, file)
+    }
+}
+
+#[test]
+fn damage_behind_a_table_of_digests_is_found_and_repaired() {
+    for offset in [100_000, 299_999] {
+        let (fixture, file) = Fixture::with_copied_database();
+        Damage::Flip(offset).apply(&fixture.object("database"));
+        file.write_all_at(b"row", 0).unwrap();
+        fixture.copy();
+        assert_eq!(fixture.verify().damaged_files, 1);
+        assert_eq!(fixture.restore_with(RestoreCheck::AllContent), [Path::new("database")]);
+        assert!(fixture.copy().transferred_bytes < 10_000);
+        fixture.assert_healthy();
+    }
+}
+
+#[test]
+fn damage_ends_when_its_block_is_replaced_or_cut_off() {
+    let (fixture, file) = Fixture::with_copied_database();
+    for damage in [Damage::BadSector, Damage::Flip(9000), Damage::Flip(290_000)] {
+        damage.apply(&fixture.object("database"));
+    }
+    file.write_all_at(b"two blocks", 8190).unwrap();
+    for length in [200_000, 400_000] {
+        file.set_len(length).unwrap();
+        fixture.copy();
+        fixture.assert_healthy();
+    }
+}
+
+#[test]
+fn damage_of_tables_and_spare_files_does_not_reach_the_copy() {
+    let (fixture, mut file) = Fixture::with_copied_database();
+    let (mut paths, reset_store) = (fixture.list_store(), fixture.save_store());
+    paths.retain(|path| {
+        path.iter().any(|name| name == "digests" || name == "pending" || name == "journal-spare")
+    });
+    assert_eq!(paths.len(), 4);
+    file.write_all(b"row").unwrap();
+    wait_for_ctime_tick();
+    for path in &paths {
+        reset_store();
+        for damage in Damage::list_for(path) {
+            println!("{path:?} {damage:?}");
+            reset_store();
+            damage.apply(path);
+            fixture.copy();
+            fixture.assert_healthy();
+        }
+    }
+}
+
+/// An agent without tables, or a power cut, leaves the table of an earlier copy.
+#[test]
+fn outdated_table_does_not_hide_a_reverted_change() {
+    let (fixture, file) = Fixture::with_copied_database();
+    let path = fixture.store.digests_path(fixture.id("database"));
+    let table = fs::read(&path).unwrap();
+    for bytes in [b"row".to_vec(), random_bytes(3, 1)] {
+        file.write_all_at(&bytes, 0).unwrap();
+        fixture.copy();
+        fixture.assert_healthy();
+        fs::write(&path, &table).unwrap();
+    }
+    let patch = fixture.store.patch_path(fixture.id("database"));
+    fs::remove_file(fixture.source.join("database")).unwrap();
+    fixture.copy();
+    assert!(!path.exists() && !patch.exists());
+}
