@@ -423,8 +423,8 @@ async fn an_idle_cluster_writes_nothing() {
         wait_for_status(store, |s| s.revision == revision && s.committed == s.last_index).await;
     }
     let mut statuses: Vec<_> = stores.iter().map(Store::status).collect();
-    // The log positions of the last write are published within half a second.
-    net.wait_for_messages(20).await;
+    // Five seconds of heartbeats. The last write is sealed after two seconds.
+    net.wait_for_messages(100).await;
     statuses.iter_mut().for_each(|s| s.mark_unchanged());
     let (operations_before, files_before) = (*operations.lock(), file_sizes_and_times(&dir));
     net.wait_for_messages(100).await;

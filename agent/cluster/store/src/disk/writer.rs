@@ -29,8 +29,9 @@ use crate::wire::StoreSnapshot;
 
 /// Pause between attempts to write to a failing disk.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The last append is sealed when nothing was appended for this long, see [`DiskStorage::seal`].
-const SEAL_DELAY: Duration = Duration::from_secs(30);
+/// The last append is sealed when nothing was appended for this long, see [`DiskStorage::seal`]. Each append changes
+/// the file's modification time, which ext4 commits after 5 s. A later seal would need a second commit of 16 KiB.
+const SEAL_DELAY: Duration = Duration::from_secs(1);
 /// Pause between two measurements of the free space while nothing is appended.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two checks of the files.
