@@ -172,8 +172,12 @@ fn delete_job(cron: &CronJob, job: &Job) -> ApiWrite {
 /// Returns the status with the active jobs and the time of the last success.
 fn observed_status(cron: &CronJob, jobs: &[&Job]) -> CronJobStatus {
     let old_status = cron.status.clone().unwrap_or_default();
-    let active_jobs: Vec<_> =
-        jobs.iter().filter(|j| is_job_active(j)).map(|j| object_reference(*j)).collect();
+    // A reference keeps its first resource version, as upstream. Otherwise each status of a job would also write the cron job.
+    let reference_to = |job: &Job| {
+        let stored = old_status.active.iter().flatten().find(|active| active.uid == job.metadata.uid);
+        stored.cloned().unwrap_or_else(|| object_reference(job))
+    };
+    let active_jobs: Vec<_> = jobs.iter().copied().filter(|j| is_job_active(j)).map(reference_to).collect();
     let succeeded_jobs = jobs.iter().filter(|j| job::has_job_succeeded(j) == Some(true));
     let last_success = succeeded_jobs.filter_map(|j| j.status.as_ref()?.completion_time.clone()).max();
     CronJobStatus {

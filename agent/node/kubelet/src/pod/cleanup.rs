@@ -49,7 +49,12 @@ pub async fn tear_down_pod(
         directory.remove().await.map_err(PodTeardownError::ExposedVolumes)?;
     }
     let (dir, directories) = (dir.clone(), node.local_volumes.directories.clone());
-    let unmount = move || volumes::unmount_all(&dir).map(|()| directories.release_pod(dir.path()));
+    let unmount = move || -> io::Result<()> {
+        volumes::unmount_all(&dir)?;
+        directories.release_pod(dir.path());
+        dir.remove_unneeded_files();
+        Ok(())
+    };
     sys::run_blocking(unmount).await.map_err(PodTeardownError::Volumes)?;
     if let Some(cgroup) = cgroup
         && let Err(error) = node.runtime.remove_cgroup(cgroup).await

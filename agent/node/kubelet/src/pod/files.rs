@@ -1,5 +1,6 @@
 //! The files that the kubelet writes for a pod's /etc, and the paths of a pod's files on the node.
 
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
@@ -72,6 +73,21 @@ impl PodDir {
     /// replacing the subPath.
     pub fn subpath_mount_point(&self, container: &str, index: usize) -> PathBuf {
         self.0.join("subpaths").join(format!("{container}-{index}"))
+    }
+
+    /// Removes what only running containers need, so that the kernel never writes these files of a short pod to the card.
+    /// Errors are ignored, because the deletion of the pod removes the rest.
+    pub fn remove_unneeded_files(&self) {
+        let _ = sys::remove_tree(&self.0.join("etc"));
+        let messages_dir = self.0.join("termination");
+        for message in sys::list_directory(&messages_dir) {
+            // The next agent reads a message again.
+            if fs::metadata(&message).is_ok_and(|metadata| metadata.len() == 0) {
+                let _ = fs::remove_file(message);
+            }
+        }
+        let _ = fs::remove_dir(messages_dir);
+        let _ = fs::remove_dir(&self.0);
     }
 }
 
@@ -315,5 +331,22 @@ mod tests {
     #[test]
     fn uid_cannot_escape_pods_directory() {
         assert_eq!(PodDir::new(Path::new("/s"), "../../etc").path(), Path::new("/s/pods/etc"));
+    }
+
+    #[test]
+    fn finished_pod_keeps_only_its_termination_messages() {
+        for message in ["", "no database"] {
+            let state = tempfile::tempdir().unwrap();
+            let dir = PodDir::new(state.path(), "u");
+            let (hosts, message_path) = (dir.etc_file("hosts"), dir.termination_message_path("c"));
+            for (path, text) in [(&hosts, "::1 localhost"), (&message_path, message)] {
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, text).unwrap();
+            }
+            dir.remove_unneeded_files();
+            assert!(!hosts.exists());
+            assert_eq!(fs::read_to_string(message_path).unwrap_or_default(), message);
+            assert_eq!(dir.path().exists(), !message.is_empty());
+        }
     }
 }

@@ -223,11 +223,24 @@ pub async fn run_status_writer(
     }
 }
 
-/// Whether `new` shows only a step of a container's start, so that the next status can replace it.
+/// Whether `new` shows only a step of a container's start or a pod's end, so that the next status can replace it.
 fn is_transient(old: &PodStatus, new: &PodStatus, pod: &Pod) -> bool {
     is_about_to_be_ready(old, new, pod)
         || is_only_restart_progress(old, new)
         || is_only_replacing_images(old, new, pod)
+        || is_about_to_lose_sandbox(old, new)
+}
+
+/// Whether a pod has finished, and the removal of its sandbox will change its status again. A ready pod does not count,
+/// because it has to leave its services at once.
+fn is_about_to_lose_sandbox(old: &PodStatus, new: &PodStatus) -> bool {
+    let is_true = |status: &PodStatus, condition_type: &str| {
+        status.conditions.iter().flatten().any(|c| c.type_ == condition_type && c.status == "True")
+    };
+    !has_final_phase(old)
+        && has_final_phase(new)
+        && !is_true(old, "Ready")
+        && is_true(new, "PodReadyToStartContainers")
 }
 
 /// Whether a new pod has a container that will be ready when it has run for the minimum time. In upstream, a pod without
@@ -392,6 +405,20 @@ mod tests {
         assert!(!is_delayed(&container, &status("new", false, false)));
         assert!(!is_delayed(&container, &status("old", false, true)));
         assert!(!is_delayed(&container, &PodStatus { phase: Some("Failed".into()), ..replacing }));
+    }
+
+    #[test]
+    fn final_phase_waits_for_the_sandbox_unless_the_pod_was_ready() {
+        let status = |phase: &str, condition_type: &str| -> PodStatus {
+            let conditions = json!([{"type": condition_type, "status": "True"}]);
+            serde_json::from_value(json!({"phase": phase, "conditions": conditions})).unwrap()
+        };
+        let [pending, finished] =
+            ["Pending", "Succeeded"].map(|phase| status(phase, "PodReadyToStartContainers"));
+        let pod = Pod::default();
+        assert!(is_transient(&pending, &finished, &pod));
+        assert!(!is_transient(&pending, &status("Succeeded", "Initialized"), &pod));
+        assert!(!is_transient(&status("Running", "Ready"), &finished, &pod));
     }
 
     #[test]

@@ -61,6 +61,17 @@ fn finish_run(fixture: &mut ControllerFixture, minute: i64, condition_type: &str
 }
 
 #[test]
+fn progress_of_a_job_does_not_write_its_cron_job() {
+    let mut fixture = fixture_with_cron_job(json!({}));
+    advance_minutes(&mut fixture, 5);
+    let status = cron_job_status(&fixture);
+    let name = status.active.as_ref().unwrap()[0].name.as_deref().unwrap();
+    fixture.sim.edit::<Job>("default", name, |job| job["status"] = json!({"active": 1}));
+    fixture.reconcile_until_idle();
+    assert_eq!(cron_job_status(&fixture), status);
+}
+
+#[test]
 fn jobs_that_never_finish_do_not_pile_up() {
     let mut fixture = fixture_with_cron_job(json!({"schedule": "* * * * *"}));
     advance_minutes(&mut fixture, MAX_ACTIVE_JOBS as u64 + 5);
