@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::RuntimeContainer;
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use sys::{ignore_missing, list_directory};
 
 use crate::container::spec::label;
@@ -41,11 +42,11 @@ impl LogDirectories {
     /// logs are then stored in the kubelet's state directory, which is bind-mounted where log collectors look
     /// for them.
     pub fn create_directories(&self, state_dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(&self.pod_logs_dir)?;
+        create_in_own_block_group(&self.pod_logs_dir)?;
         fs::create_dir_all(&self.container_links_dir)?;
         if fs::metadata(&self.pod_logs_dir)?.dev() != fs::metadata(state_dir)?.dev() {
             let stored_logs = state_dir.join("logs");
-            fs::create_dir_all(&stored_logs)?;
+            create_in_own_block_group(&stored_logs)?;
             rustix::mount::mount_bind(&stored_logs, &self.pod_logs_dir)?;
         }
         Ok(())
@@ -165,6 +166,22 @@ impl LogDirectories {
     }
 }
 
+/// Creates a missing directory apart from other files on ext4, as `chattr +T` on its parent does. Each line of a log makes ext4
+/// write the block with the log's inode. Five logs share such a block, unless the other files of their pods lie between them.
+fn create_in_own_block_group(directory: &Path) -> io::Result<()> {
+    let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
+    fs::create_dir_all(parent)?;
+    let parent = fs::File::open(parent)?;
+    // Other file systems refuse the flag.
+    let old_flags = ioctl_getflags(&parent)
+        .and_then(|flags| ioctl_setflags(&parent, flags | IFlags::TOPDIR).map(|()| flags));
+    let result = fs::create_dir_all(directory);
+    if let Ok(flags) = old_flags {
+        ioctl_setflags(&parent, flags)?;
+    }
+    result
+}
+
 /// Removes all characters that could lead to a different directory. The API should already have rejected
 /// names that contain them.
 fn sanitize_file_name(text: &str) -> String {
@@ -271,5 +288,15 @@ mod tests {
         let new_log = logs.pod_logs_dir.join("ns_web_u-1/c/0.log");
         assert_eq!(fs::read_to_string(&new_log).unwrap(), "after");
         assert_eq!(fs::metadata(new_log).unwrap().permissions().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn parent_of_the_log_directory_keeps_its_flags() {
+        let root = tempfile::tempdir().unwrap();
+        let read_flags = || ioctl_getflags(fs::File::open(root.path()).unwrap());
+        let (flags, directory) = (read_flags(), root.path().join("pods"));
+        create_in_own_block_group(&directory).unwrap();
+        assert!(directory.is_dir());
+        assert_eq!(read_flags(), flags);
     }
 }
