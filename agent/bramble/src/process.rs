@@ -22,6 +22,9 @@ const AGENT_OOM_SCORE_ADJ: &str = "-999";
 /// How long running file operations may continue at shutdown. On an NFS mount they block while the server is
 /// down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Tokio gives work to its blocking threads in turn. With its default of 10 s, the periodic checks of an idle node would keep
+/// ten threads alive, each with a stack and a cache of the allocator.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Runs the main task of the agent until it ends. Logs go to standard error.
 pub fn run_main_task(main_task: impl Future<Output = Result<()>>) -> Result<()> {
@@ -33,7 +36,7 @@ pub fn run_main_task(main_task: impl Future<Output = Result<()>>) -> Result<()> 
     heap_trim::configure_malloc();
     // Two worker threads are enough for a Pi, and each further one needs memory for its stack.
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(2).enable_all();
+    builder.worker_threads(2).thread_keep_alive(IDLE_THREAD_LIFETIME).enable_all();
     if let Some(poll_monitor) = &poll_monitor {
         poll_monitor.watch_threads(&mut builder);
     }

@@ -23,7 +23,7 @@ use super::{
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 const MESSAGES: &str = include_str!("messages.txt");
 const MARKERS: &str = include_str!("marks.txt");
@@ -74,22 +74,29 @@ impl MessageSchema {
 struct BuiltinSchemas {
     /// The message of each `apiVersion` and `kind`.
     kinds: HashMap<(&'static str, &'static str), MessageId>,
-    messages: Vec<MessageSchema>,
+    messages: Box<[MessageEntry]>,
 }
 
-/// Returns the schemas of all messages. They are parsed on first use.
+/// A message is parsed on its first use, because all schemas together need 450 KiB and a cluster uses few of them.
+struct MessageEntry {
+    name: &'static str,
+    field_lines: &'static str,
+    schema: OnceLock<Box<MessageSchema>>,
+}
+
 fn schemas() -> &'static BuiltinSchemas {
-    static SCHEMAS: LazyLock<BuiltinSchemas> = LazyLock::new(|| parse_tables(MESSAGES, MARKERS));
+    static SCHEMAS: LazyLock<BuiltinSchemas> = LazyLock::new(index_messages);
     &SCHEMAS
 }
 
 pub(crate) fn message(id: MessageId) -> &'static MessageSchema {
-    &schemas().messages[usize::from(id.0)]
+    let entry = &schemas().messages[usize::from(id.0)];
+    entry.schema.get_or_init(|| Box::new(schemas().parse_message(id, entry.name)))
 }
 
 /// Returns the message with this name, such as `meta.v1.ListMeta`.
 pub(crate) fn find_message(name: &str) -> Option<&'static MessageSchema> {
-    schemas().messages.iter().find(|message| message.name == name)
+    schemas().find_id(name).map(message)
 }
 
 /// Returns the message of a kind.
@@ -135,63 +142,52 @@ impl FieldLine {
     }
 }
 
-struct TableParser {
-    message_ids: HashMap<&'static str, MessageId>,
-    /// The lines of each message.
-    lines: Vec<Vec<FieldLine>>,
-    /// The markers of each message and field.
-    markers: HashMap<(&'static str, &'static str), &'static str>,
-}
-
-fn parse_tables(messages: &'static str, markers: &'static str) -> BuiltinSchemas {
-    let names: Vec<&str> = messages.lines().filter_map(|line| line.strip_prefix('.')).collect();
-    let marker = |line: &'static str| {
-        let (message, rest) = line.split_once(' ')?;
-        let (field, markers) = rest.split_once(' ')?;
-        Some(((message, field), markers))
-    };
-    let mut parser = TableParser {
-        message_ids: names.iter().copied().zip((0..).map(MessageId)).collect(),
-        lines: Vec::with_capacity(names.len()),
-        markers: markers.lines().filter_map(marker).collect(),
-    };
-    let mut kinds = HashMap::new();
-    for line in messages.lines() {
-        if let Some(kind) = line.strip_prefix("! ") {
-            if let [api_version, kind, message] = kind.split(' ').collect::<Vec<_>>()[..] {
-                kinds.extend(parser.message_ids.get(message).map(|id| ((api_version, kind), *id)));
-            }
-        } else if line.starts_with('.') {
-            parser.lines.push(Vec::new());
-        } else if let Some(lines) = parser.lines.last_mut() {
-            lines.extend(FieldLine::parse(line));
+fn index_messages() -> BuiltinSchemas {
+    let mut sections = MESSAGES.split("\n.");
+    let kind_lines = sections.next().unwrap_or_default().lines();
+    let messages = sections.map(|section| {
+        let (name, field_lines) = section.split_once('\n').unwrap_or((section, ""));
+        MessageEntry { name, field_lines, schema: OnceLock::new() }
+    });
+    let mut schemas = BuiltinSchemas { kinds: HashMap::new(), messages: messages.collect() };
+    for line in kind_lines {
+        if let ["!", api_version, kind, message] = line.split(' ').collect::<Vec<_>>()[..]
+            && let Some(id) = schemas.find_id(message)
+        {
+            schemas.kinds.insert((api_version, kind), id);
         }
     }
-    let messages = names.into_iter().zip((0..).map(MessageId)).map(|(name, id)| {
-        let is_kind = kinds.values().any(|message| *message == id);
-        parser.message_schema(id, name, is_kind)
-    });
-    let messages = messages.collect();
-    BuiltinSchemas { kinds, messages }
+    schemas
 }
 
-impl TableParser {
-    fn message_schema(&self, id: MessageId, name: &'static str, is_kind: bool) -> MessageSchema {
+/// The markers of one message, by the name of the field.
+type FieldMarkers = HashMap<&'static str, &'static str>;
+
+impl BuiltinSchemas {
+    fn find_id(&self, name: &str) -> Option<MessageId> {
+        self.messages.iter().position(|message| message.name == name)?.try_into().ok().map(MessageId)
+    }
+
+    fn parse_message(&self, id: MessageId, name: &'static str) -> MessageSchema {
+        let markers: FieldMarkers = MARKERS
+            .lines()
+            .filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.split_once(' '))
+            .collect();
         let mut fields = Vec::new();
-        self.add_fields(id, name, [0; 2], &mut fields);
-        if is_kind {
+        self.add_fields(id, &markers, [0; 2], &mut fields);
+        if self.kinds.values().any(|kind| *kind == id) {
             let string_schema = || StructuralSchema::of_type(ValueType::String);
             fields.extend(["apiVersion", "kind"].map(|name| SchemaField::new(name, string_schema())));
         }
         let mut schema = StructuralSchema { message: Some(id), ..StructuralSchema::of_fields(fields) };
-        if let Some(markers) = self.markers.get(&(name, "*")) {
+        if let Some(markers) = markers.get("*") {
             add_markers(&mut schema, markers);
         }
         let mut tags = Vec::new();
         for line in self.message_lines(id) {
             let index = schema.properties.iter().position(|field| field.name == line.name);
             let meaning = match line.type_code.strip_prefix("=m:") {
-                Some(inner) => self.message_ids.get(inner).copied().map(TagMeaning::Inlined),
+                Some(inner) => self.find_id(inner).map(TagMeaning::Inlined),
                 None => index.and_then(|index| u8::try_from(index).ok()).map(TagMeaning::Field),
             };
             tags.resize(usize::from(line.tag) - 1, TagMeaning::Unused);
@@ -200,23 +196,29 @@ impl TableParser {
         MessageSchema { name, schema, tags }
     }
 
-    fn message_lines(&self, id: MessageId) -> &[FieldLine] {
-        self.lines.get(usize::from(id.0)).map(Vec::as_slice).unwrap_or_default()
+    fn message_lines(&self, id: MessageId) -> impl Iterator<Item = FieldLine> {
+        self.messages[usize::from(id.0)].field_lines.lines().filter_map(FieldLine::parse)
     }
 
-    /// Adds the fields of a message, and those of messages that are inlined in it. `outer` is the message
-    /// whose markers apply.
-    fn add_fields(&self, id: MessageId, outer: &str, enclosing_tags: [u8; 2], fields: &mut Vec<SchemaField>) {
+    /// Adds the fields of a message, and those of messages that are inlined in it. `markers` belong to the
+    /// outermost message.
+    fn add_fields(
+        &self,
+        id: MessageId,
+        markers: &FieldMarkers,
+        enclosing_tags: [u8; 2],
+        fields: &mut Vec<SchemaField>,
+    ) {
         for line in self.message_lines(id) {
             if let Some(inner) = line.type_code.strip_prefix("=m:") {
                 let tags = if enclosing_tags[0] == 0 { [line.tag, 0] } else { [enclosing_tags[0], line.tag] };
-                if let Some(inner) = self.message_ids.get(inner) {
-                    self.add_fields(*inner, outer, tags, fields);
+                if let Some(inner) = self.find_id(inner) {
+                    self.add_fields(inner, markers, tags, fields);
                 }
                 continue;
             }
             let mut schema = self.field_schema(line.type_code);
-            if let Some(markers) = self.markers.get(&(outer, line.name)) {
+            if let Some(markers) = markers.get(line.name) {
                 add_markers(&mut schema, markers);
             }
             let (presence, tag) = (line.presence, line.tag);
@@ -256,7 +258,7 @@ impl TableParser {
             code if code.starts_with("o:") => ValueType::OneOf,
             _ => ValueType::Object,
         };
-        let message = type_code.get(2..).and_then(|name| self.message_ids.get(name)).copied();
+        let message = type_code.get(2..).and_then(|name| self.find_id(name));
         StructuralSchema {
             message,
             is_int_or_string: type_code == "x",
@@ -303,7 +305,8 @@ mod tests {
         let count_used_tags = |message: &MessageSchema| {
             message.tags.iter().filter(|meaning| **meaning != TagMeaning::Unused).count()
         };
-        let fields: usize = schemas().messages.iter().map(count_used_tags).sum();
+        let messages = schemas().messages.iter().filter_map(|entry| find_message(entry.name));
+        let fields: usize = messages.map(count_used_tags).sum();
         assert_eq!(fields, MESSAGES.lines().count() - lines(&['.', '!']));
     }
 

@@ -196,7 +196,8 @@ impl WatchStream {
     }
 
     fn into_chunks(self) -> impl futures::Stream<Item = std::result::Result<Bytes, Infallible>> + Send {
-        futures::stream::unfold(self, |mut stream| async move {
+        // An idle leader has over 100 watches. The boxes keep the future of a waiting watch small.
+        futures::stream::unfold(Box::new(self), |mut stream| async move {
             let bytes = stream.next().await?;
             Some((Ok(bytes), stream))
         })
@@ -204,7 +205,7 @@ impl WatchStream {
 
     /// Returns the next batch of events, or `None` at the end of the watch.
     async fn next(&mut self) -> Option<Bytes> {
-        self.encode_initial_events().await;
+        Box::pin(self.encode_initial_events()).await;
         while self.encoded_events.is_empty() && !self.is_finished {
             self.process_next().await;
         }
@@ -264,7 +265,7 @@ impl WatchStream {
                     self.yielded_revision = self.watch.current_store_revision();
                     tokio::task::yield_now().await;
                 }
-                if let Err(status) = self.encode_change(event).await {
+                if let Err(status) = Box::pin(self.encode_change(event)).await {
                     self.end_with_error(&status);
                 }
             }
