@@ -33,7 +33,6 @@ APPLICATIONS = "applications"
 SLOWEST_API_REQUEST = "full node: slowest API request, s"
 FAILED_API_REQUESTS = "full node: failed API requests"
 ELECTIONS = "new terms of Raft"
-LEAK_STALL_SHARE = "leak: time in which all tasks waited for memory, %"
 
 
 class KernelCounters(NamedTuple):

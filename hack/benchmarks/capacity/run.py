@@ -20,7 +20,15 @@ from benchmarks.harness.report import BRAMBLE, format_number
 
 MEBIBYTES = {"1 GB": 1024, "512 MB": 512}
 MIN_APPLICATION_RATIO = 1.5
-LIMITS = {node.SLOWEST_API_REQUEST: STALL_SECONDS, node.FAILED_API_REQUESTS: 0, node.ELECTIONS: 0, node.LEAK_STALL_SHARE: 25}
+LIMITS = {
+    node.SLOWEST_API_REQUEST: STALL_SECONDS,
+    node.FAILED_API_REQUESTS: 0,
+    node.ELECTIONS: 0,
+    "leak: time in which all tasks waited for memory, %": 25,
+    "backup: evicted applications": 0,
+    # The kubelet evicts the largest pod, which is an application until the leak has grown.
+    "leak: evicted applications": 1,
+}
 
 
 def measure_card(side: str, size: str, card: Path, disk: Path) -> NodeResults:
@@ -62,6 +70,7 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
 
     The full node then makes its first backup to a USB disk. Finally, a pod leaks up to 4 MiB of random data per second, and
     has to be evicted. Meanwhile, no application may stall, the API has to answer, and the term of Raft must not change.
+    The backup may evict no application, and the leak at most one.
 
     * Applications of one kind share the pages of their program, as containers of one image do. Fewer applications fit if each
       has another image, or if they use all their memory often.
