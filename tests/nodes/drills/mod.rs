@@ -25,6 +25,7 @@ const ALL_DRILLS: &[&[harness::Drill]] = &[
     crate::membership::versions::drills::DRILLS,
     notifications::DRILLS,
     backups::DRILLS,
+    outcomes::card_wear::DRILLS,
     outcomes::certificates::DRILLS,
     connections::DRILLS,
     router::DRILLS,

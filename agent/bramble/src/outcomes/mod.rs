@@ -1,5 +1,6 @@
 //! Finds what does not work on this node although no part has failed, and reports it for the list of problems.
 
+pub(crate) mod card_writes;
 pub(crate) mod error_logs;
 pub(crate) mod flows;
 pub(crate) mod free_space;

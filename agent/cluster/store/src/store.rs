@@ -30,6 +30,9 @@ use crate::replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveErr
 use crate::status::{RaftRole, StoreStatus};
 use crate::wire;
 
+/// The name of the thread that writes the log.
+pub const WRITER_THREAD: &str = "store-writer";
+
 /// Maximum size of a message without a snapshot. Raft can merge several appends for a member into one
 /// message.
 const MAX_APPEND_MESSAGE_BYTES: usize = 16 << 20;
@@ -241,7 +244,7 @@ impl Store {
             metrics: Arc::clone(&metrics),
         };
         let threads = StoreThreads {
-            writer: Some(spawn_thread("store-writer", || run_writer(writer), &config.dir)?),
+            writer: Some(spawn_thread(WRITER_THREAD, || run_writer(writer), &config.dir)?),
             raft: Some(spawn_thread("store-raft", || raft_thread.run(), &config.dir)?),
         };
         let inner = StoreInner {

@@ -43,7 +43,7 @@ use error_message::ErrorMessage;
 pub use eviction::image_commands::{ImageCommandError, NodeImages};
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
 use k8s_openapi::api::core::v1::{Pod, Taint};
-pub use metrics::workload_usage::{PodCgroupUsage, WorkloadName};
+pub use metrics::workload_usage::{PodCgroupUsage, PodDiskIo, WorkloadName};
 pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
@@ -97,8 +97,8 @@ pub struct KubeletConfig {
     pub pod_pids_limit: Option<u64>,
     /// The soft limit of open files of each process in a container.
     pub pod_open_files_limit: u64,
-    /// Whether containers without a memory limit can use the node's swap.
-    pub pod_swap: bool,
+    /// Whether pods can use the node's swap. `None` allows it if all swap is compressed memory.
+    pub pod_swap: Option<bool>,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// What the system and the agent need.
@@ -138,6 +138,14 @@ impl KubeletConfig {
         self.state_dir.join("layers")
     }
 
+    /// Returns `None` unless this node compresses the memory of pods now. Blocks.
+    pub(crate) fn detect_memory_compressor(&self) -> Option<runtime::MemoryCompressor> {
+        if self.pod_swap == Some(false) {
+            return None;
+        }
+        runtime::MemoryCompressor::detect(&self.cgroup_root, PODS_CGROUP)
+    }
+
     /// All current addresses of the node, its main address first.
     pub(crate) fn current_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.addresses.clone();
@@ -166,7 +174,7 @@ impl Default for KubeletConfig {
             max_pods: DEFAULT_MAX_PODS,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
             pod_open_files_limit: DEFAULT_POD_OPEN_FILES_LIMIT,
-            pod_swap: false,
+            pod_swap: Some(false),
             allowed_unsafe_sysctls: DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             reserved: ReservedConfig::default(),
             node_labels: BTreeMap::new(),
@@ -316,6 +324,10 @@ impl Kubelet {
     /// Reads the CPU time and memory of the pods, as `/metrics/resource` reports them.
     pub async fn read_pod_usage(&self) -> BTreeMap<WorkloadName, PodCgroupUsage> {
         metrics::workload_usage::read_pod_usage(&self.node).await
+    }
+
+    pub async fn read_pod_disk_io(&self) -> Vec<PodDiskIo> {
+        metrics::workload_usage::read_pod_disk_io(&self.node).await
     }
 
     /// Returns the last known usage of the mounted claims, as `/metrics` reports it.

@@ -33,7 +33,7 @@ pub use quota::has_project_quotas;
 pub use service::restores::{
     DAMAGED_FILES_DIR, DOWNLOADED_FILES_DIR, MISSING_FILES_LIST, StoppedVolume, VolumeRestore,
 };
-pub use service::{BackedUpVolume, PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
+pub use service::{BackedUpVolume, COPY_THREAD, PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
 pub use storage::restored_files::{ConfinedDirectory, walk_private_tree};
 pub use usage::{DirectoryUsage, UsageAmounts};
 pub use volume_rules::VolumePriorUse;

@@ -3,6 +3,7 @@
 mod backups;
 mod connections;
 mod copy_faults;
+mod copy_pacing;
 mod deleted_volumes;
 mod host_backups;
 mod reports;
@@ -28,12 +29,14 @@ use parking_lot::Mutex;
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
+use volume_copy::CopyError;
 use volume_rules::{LocalVolume, is_reclaimed};
 
 pub use self::backups::BackedUpVolume;
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::copy_faults::CopyFault;
+use self::copy_pacing::{CopyDemands, CopyPacer};
 use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::inventory::list_volume_entries;
@@ -50,6 +53,8 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(3);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Fewer failures in a row are normal while a node restarts.
 const REPORTED_FAILURE_COUNT: u32 = 3;
+/// The owner is told if a copy is postponed by more than this time.
+const REPORTED_POSTPONEMENT: Duration = Duration::from_secs(60);
 
 pub struct VolumeCopyService {
     volumes: LocalVolumes,
@@ -57,6 +62,7 @@ pub struct VolumeCopyService {
     peers: Box<dyn VolumePeers>,
     freezer: PodFreezer,
     copy_permits: Semaphore,
+    copy_demands: CopyDemands,
     /// When each copy on this node was last found to be current. An unchanged copy is not written to.
     confirmed_copies: Mutex<HashMap<String, Instant>>,
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
@@ -83,10 +89,13 @@ fn spawn_task(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHan
     AbortOnDropHandle::new(sys::spawn_boxed(task))
 }
 
+/// The name of the threads that send and receive copies.
+pub const COPY_THREAD: &str = "volume-copy";
+
 async fn run_in_background<T: Send + 'static>(
     run: impl FnOnce() -> Result<T, LocalVolumeError> + Send + 'static,
 ) -> Result<T, LocalVolumeError> {
-    sys::run_at_low_priority("volume-copy", run).await.map_err(LocalVolumeError::Start)?
+    sys::run_at_low_priority(COPY_THREAD, run).await.map_err(LocalVolumeError::Start)?
 }
 
 impl VolumeCopyService {
@@ -104,6 +113,7 @@ impl VolumeCopyService {
             peers,
             freezer: PodFreezer::new(pod_cgroup_parents),
             copy_permits: Semaphore::new(MAX_PARALLEL_COPIES),
+            copy_demands: CopyDemands::default(),
             confirmed_copies: Mutex::default(),
             copy_problems: Mutex::default(),
             running_tasks: Mutex::default(),
@@ -271,18 +281,30 @@ impl VolumeCopyService {
         let mut backoff = Backoff::new(FIRST_RETRY_DELAY, interval.min(MAX_RETRY_DELAY));
         let (mut delay, mut failures) = (FIRST_RETRY_DELAY, 0);
         let mut purpose = CopyPurpose::FirstUpdate;
+        let (mut pacer, mut postponement_reporter) = (CopyPacer::new(&self.copy_demands), None);
         loop {
             tokio::time::sleep(delay).await;
             let mut overdue_reporter = None;
-            if failures == 0 {
+            if failures == 0 && postponement_reporter.is_none() {
                 self.report_fault(&mut overdue_reporter, &volume, &CopyFault::Overdue);
             }
             let _permit = self.copy_permits.acquire().await;
+            let started_at = Instant::now();
             let Err(error) = self.copy_if_unchanged(&volume, node, purpose).await else {
                 self.copy_problems.lock().remove(&volume.name);
                 failure_reporter = None;
                 backoff.reset();
-                (delay, failures, purpose) = (interval, 0, CopyPurpose::Update);
+                // The first copy may send the whole volume, which says nothing about later copies.
+                let duration =
+                    if purpose == CopyPurpose::Update { started_at.elapsed() } else { Duration::ZERO };
+                (delay, failures, purpose) = (pacer.record_copy(duration, interval), 0, CopyPurpose::Update);
+                let sustainable_interval = pacer.sustainable_interval();
+                if delay.saturating_sub(interval) > REPORTED_POSTPONEMENT {
+                    let fault = CopyFault::Postponed { sustainable_interval };
+                    self.report_fault(&mut postponement_reporter, &volume, &fault);
+                } else if sustainable_interval.saturating_sub(interval) <= REPORTED_POSTPONEMENT {
+                    postponement_reporter = None;
+                }
                 continue;
             };
             self.report_fault(&mut failure_reporter, &volume, &CopyFault::Failed(&error));
@@ -290,6 +312,10 @@ impl VolumeCopyService {
             tracing::debug!(volume = volume.name, error = message, "cannot copy volume");
             let old_message = self.copy_problems.lock().insert(volume.name.clone(), message.clone());
             (delay, failures) = (backoff.next_delay(), failures + 1);
+            // These attempts may have read the volume. A wait for a lost node does not use the card.
+            if matches!(error, LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Refused(_))) {
+                delay = pacer.record_copy(started_at.elapsed(), delay);
+            }
             if failures == REPORTED_FAILURE_COUNT
                 || (failures > REPORTED_FAILURE_COUNT && old_message.as_ref() != Some(&message))
             {

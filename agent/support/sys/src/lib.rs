@@ -34,7 +34,7 @@ pub use files::missing::{ignore_missing, list_directory};
 pub use files::private_directory::create_private_directory;
 pub use files::remove_tree::remove_tree;
 pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack, write_dirty_pages};
-pub use low_priority::{NormalPriority, run_at_low_priority, spawn_at_low_priority};
+pub use low_priority::{NormalPriority, read_thread_writes, run_at_low_priority, spawn_at_low_priority};
 pub use machine_usage::{CpuTicks, InterfaceStats, MachineMemory, TrafficCounters};
 pub use mounts::table::{MountEntry, parse_mountinfo};
 pub use mounts::{

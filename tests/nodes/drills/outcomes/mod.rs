@@ -1,5 +1,6 @@
 //! Drills for the faults that only a part of the agent can see.
 
+pub(super) mod card_wear;
 pub(super) mod certificates;
 pub(super) mod pages;
 pub(super) mod silent_faults;

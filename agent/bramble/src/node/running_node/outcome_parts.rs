@@ -11,6 +11,7 @@ use super::NodeStarter;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::unreachable_nodes::MonitoredNode;
+use crate::outcomes::card_writes::report_card_wear;
 use crate::outcomes::error_logs::report_error_logs;
 use crate::outcomes::flows::FlowReporter;
 use crate::outcomes::free_space::{report_disk_space, report_volume_space};
@@ -33,6 +34,8 @@ impl NodeStarter<'_> {
         let (node, faults) = (|| self.state.member.name.clone(), || spawner.faults.objects.clone());
         spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
         spawner.spawn_until_shutdown(report_volume_space(kubelet.clone(), config.data_dir.clone(), faults()));
+        let card_wear = report_card_wear(node(), kubelet.clone(), config.data_dir.clone(), faults());
+        spawner.spawn_until_shutdown(card_wear);
         let flows = FlowReporter {
             node_name: node(),
             settings: self.state.settings.clone(),

@@ -74,6 +74,7 @@ problem_kinds! {
     MemoryPressure = "MemoryPressure", AtRisk, NO_COMMAND;
     PidPressure = "PIDPressure", AtRisk, NO_COMMAND;
     DiskFillsUp = "DiskFillsUp", AtRisk, NO_COMMAND;
+    CardWearsOut = "CardWearsOut", AtRisk, COMMAND;
     ProcessRestarts = "ProcessRestarts", AtRisk, NO_COMMAND;
     OutsideNamesFail = "OutsideNamesFail", AtRisk, NO_COMMAND;
     PodsUnreachable = "PodsUnreachable", Down, NO_COMMAND;
