@@ -187,6 +187,12 @@ fn list_package_files(args: &DebArgs, agent: Vec<u8>) -> Result<Vec<PackageFile>
         file("usr/lib/systemd/networkd.conf.d/bramble.conf", 0o644, NETWORKD_CONFIG.into()),
         directory("usr/lib/systemd/system"),
         file("usr/lib/systemd/system/bramble.service", 0o644, read("systemd/bramble.service")?),
+        directory("usr/lib/systemd/system/system.slice.d"),
+        file(
+            "usr/lib/systemd/system/system.slice.d/10-bramble.conf",
+            0o644,
+            card_file!("usr/lib/systemd/system/system.slice.d/10-bramble.conf").to_vec(),
+        ),
         directory("usr/lib/udev"),
         directory("usr/lib/udev/rules.d"),
         file("usr/lib/udev/rules.d/81-bramble-wifi-power-save.rules", 0o644, WIFI_UDEV_RULE.into()),

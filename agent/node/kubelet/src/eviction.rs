@@ -3,6 +3,7 @@
 //! [`EvictionManager`] reads the signals and passes them to the `pressure_tracker`, which decides on the node's
 //! pressure conditions and on the resource to reclaim. If it is the disk, logs, ended containers, unused images and
 //! deleted volumes are removed first. If that is not enough, one pod is evicted, and the signals are read again.
+//! Where swap is compressed memory, `compression` runs before each decision about memory.
 //! Deleting files from an SD card takes long, so the disk has a manager of its own.
 
 use std::collections::HashSet;
@@ -10,17 +11,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disk_space::ReclaimableStorage;
+use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
+use parking_lot::Mutex;
 use sys::{DiskUsage, format_size};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::node::kernel_events::KernelEventMonitor;
 use crate::node::local_node::LocalNode;
 use crate::node::pressure::{EVICTED_REASON, PressureCondition};
 use crate::pod::cleanup::remove_dead_containers;
 use crate::state_machine::pod_settings::{duration_from_seconds, namespaced_name};
 use crate::state_machine::types::PodFailure;
 
+mod compression;
 mod config;
 pub(crate) mod disk_usage;
 pub(crate) mod ephemeral_storage;
@@ -33,15 +38,14 @@ mod pressure_tracker;
 mod ranking;
 pub(crate) mod reclaimable_storage;
 mod signal;
-mod stall_monitor;
 
+use compression::{CompressionManager, MemoryVerdict};
 pub use config::{EvictionConfig, EvictionSettings, EvictionSettingsError};
 use pressure_tracker::{ExceededThreshold, PressureTracker};
 use ranking::PodUsage;
 pub use signal::EvictionSignal;
 use signal::StarvedResource;
 pub(crate) use signal::{FileSystemStats, ResourceGroup, SignalValue, SignalValues, read_signals};
-use stall_monitor::MemoryStallMonitor;
 
 /// No board that runs Bramble fills its memory or disk faster. The signals are read again before that could
 /// happen.
@@ -53,15 +57,19 @@ const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an evicted pod may take to free its resources after its grace period, before the next pod is
 /// evicted.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
-const DISK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const PID_CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The kernel first keeps freed pages in a list for each CPU, where they do not count as available.
+const MEMORY_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 type SignalReader = Arc<dyn Fn(ResourceGroup) -> SignalValues + Send + Sync>;
 
 /// A pod that is being evicted.
 struct RunningEviction {
+    pod: Arc<Pod>,
+    resource: StarvedResource,
     is_hard: bool,
-    /// If the pod still runs then, another one is evicted.
+    /// From this time on, another pod can be evicted.
     deadline: Instant,
 }
 
@@ -86,6 +94,7 @@ struct EvictionManager {
     group: ResourceGroup,
     read_signals: SignalReader,
     tracker: PressureTracker,
+    compression: Arc<Mutex<CompressionManager>>,
     start: Instant,
     /// Whether the last signals exceeded a threshold.
     is_reclaiming: bool,
@@ -109,6 +118,7 @@ impl EvictionManager {
         }
         EvictionManager {
             tracker: PressureTracker::new(config.clone()),
+            compression: Arc::new(Mutex::new(CompressionManager::new(node.config.clone()))),
             node,
             config,
             group,
@@ -126,8 +136,8 @@ impl EvictionManager {
             return;
         }
         let stall_monitor = match self.group {
-            ResourceGroup::MemoryAndPids => MemoryStallMonitor::new(),
-            ResourceGroup::Disk => MemoryStallMonitor::default(),
+            ResourceGroup::MemoryAndPids => KernelEventMonitor::for_memory_stalls(),
+            ResourceGroup::Disk => KernelEventMonitor::default(),
         };
         loop {
             let pause = tokio::select! {
@@ -137,16 +147,24 @@ impl EvictionManager {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
-                () = stall_monitor.wait_for_stall() => {}
+                () = stall_monitor.wait_for_event() => {}
             }
         }
     }
 
     /// Reads the signals and reacts to them. Returns when to do so again.
     async fn synchronize(&mut self) -> Duration {
-        // Those of memory and PIDs are in dozens of files.
+        // This comes first, because signals from before the end of an evicted pod would cause a second eviction.
+        self.update_running_eviction().await;
+        // The signals of memory and PIDs are in dozens of files.
         let (read_signals, group) = (self.read_signals.clone(), self.group);
-        let signals = sys::run_blocking(move || read_signals(group)).await;
+        let compression = self.compression.clone();
+        let (verdict, signals) = sys::run_blocking(move || {
+            let mut signals = read_signals(group);
+            let verdict = compression.lock().relieve_pressure(&mut signals);
+            (verdict, signals)
+        })
+        .await;
         let exceeded = self.tracker.observe(self.start.elapsed(), &signals);
         self.publish_pressure(&signals);
         if self.tracker.pressure().is_empty() {
@@ -155,8 +173,15 @@ impl EvictionManager {
         // Until the pods are known, all ended containers and images seem to be unused.
         let exceeded = exceeded.filter(|_| self.node.has_listed_pods());
         let was_reclaiming = std::mem::replace(&mut self.is_reclaiming, exceeded.is_some());
-        let Some(exceeded) = exceeded else { return poll_interval(&signals) };
-        if self.is_eviction_running(&exceeded) {
+        let Some(exceeded) = exceeded else {
+            return if verdict == MemoryVerdict::DeferEviction {
+                Duration::ZERO
+            } else {
+                poll_interval(&signals)
+            };
+        };
+        // A hard threshold does not wait for a pod that stops gracefully.
+        if self.running_eviction.as_ref().is_some_and(|eviction| eviction.is_hard || !exceeded.is_hard()) {
             return MIN_POLL_INTERVAL;
         }
         let resource = exceeded.threshold.signal.resource();
@@ -200,15 +225,23 @@ impl EvictionManager {
         }
     }
 
-    /// Whether to wait for the last evicted pod. A hard threshold does not wait for a pod that stops gracefully.
-    fn is_eviction_running(&mut self, exceeded: &ExceededThreshold) -> bool {
-        let active_uids: HashSet<String> =
-            self.node.active_pods().iter().filter_map(|pod| pod.uid()).collect();
-        self.evicted_pods.retain(|uid| active_uids.contains(uid));
-        let is_running = |eviction: &RunningEviction| {
-            Instant::now() < eviction.deadline && (eviction.is_hard || !exceeded.is_hard())
-        };
-        !self.evicted_pods.is_empty() && self.running_eviction.as_ref().is_some_and(is_running)
+    /// Ends the wait for the last evicted pod when it has freed the resource, or after the timeout.
+    async fn update_running_eviction(&mut self) {
+        if !self.evicted_pods.is_empty() {
+            let active_uids: HashSet<String> =
+                self.node.active_pods().iter().filter_map(|pod| pod.uid()).collect();
+            self.evicted_pods.retain(|uid| active_uids.contains(uid));
+        }
+        let Some(eviction) = &mut self.running_eviction else { return };
+        // The cgroup decides for memory: a deleted pod can still have memory, and a pod with a hanging volume has none.
+        if eviction.resource == StarvedResource::Memory {
+            if !pod_usage::is_holding_memory(&self.node, &eviction.pod).await {
+                eviction.deadline = eviction.deadline.min(Instant::now() + MEMORY_SETTLE_TIME);
+            }
+        } else if self.evicted_pods.is_empty() {
+            eviction.deadline = Instant::now();
+        }
+        self.running_eviction.take_if(|eviction| Instant::now() >= eviction.deadline);
     }
 
     /// Removes logs, ended containers, unused images and deleted volumes. Returns whether that was enough.
@@ -282,12 +315,12 @@ impl EvictionManager {
         };
         self.node.counters.count_eviction(exceeded.threshold.signal.name());
         self.node.fail_pod(&uid, failure);
-        let cleanup_timeout = match self.group {
-            ResourceGroup::MemoryAndPids => CLEANUP_TIMEOUT,
-            ResourceGroup::Disk => DISK_CLEANUP_TIMEOUT,
-        };
+        let cleanup_timeout =
+            if resource == StarvedResource::Pids { PID_CLEANUP_TIMEOUT } else { CLEANUP_TIMEOUT };
         let deadline = Instant::now() + grace_period + cleanup_timeout;
-        self.running_eviction = Some(RunningEviction { is_hard: exceeded.is_hard(), deadline });
+        self.running_eviction =
+            Some(RunningEviction { pod: pod.clone(), resource, is_hard: exceeded.is_hard(), deadline });
+        self.compression.lock().record_eviction();
         self.evicted_pods.insert(uid);
         true
     }

@@ -341,6 +341,8 @@ pub struct CgroupUsage {
     pub working_set_bytes: u64,
     /// Cached files that were read repeatedly. They are part of the working set, but the kernel can reclaim them.
     pub active_file_bytes: u64,
+    /// The original size of the pages that are only in swap. Zero with cgroup v1.
+    pub swapped_bytes: u64,
     /// Number of processes and threads.
     pub pids: u64,
 }

@@ -2,11 +2,13 @@
 //! fail if a single file is missing.
 
 pub(crate) mod background;
+pub(crate) mod compression;
 pub(crate) mod device_filter;
 pub(crate) mod freezer;
 pub(crate) mod node_resources;
 pub(crate) mod service_connections;
 pub(crate) mod stats;
+mod zram;
 
 use std::fs;
 use std::io;
@@ -158,10 +160,14 @@ impl CgroupHierarchy {
         let statistics = fs::read_to_string(memory_dir.join("memory.stat")).unwrap_or_default();
         let [inactive_file_bytes, active_file_bytes] =
             names.map(|name| parse_value_of_key(&statistics, name).unwrap_or(0));
+        let swap_bytes = self.is_v2().then(|| read_number(&memory_dir.join("memory.swap.current")));
+        let swap_bytes = swap_bytes.flatten().unwrap_or(0);
         Ok(CgroupUsage {
             cpu_nanos: cpu.unwrap_or(0),
             working_set_bytes: memory_usage.unwrap_or(0).saturating_sub(inactive_file_bytes),
             active_file_bytes,
+            swapped_bytes: swap_bytes
+                .saturating_sub(parse_value_of_key(&statistics, "swapcached").unwrap_or(0)),
             pids: self.count_processes(path),
         })
     }
@@ -181,7 +187,9 @@ impl CgroupHierarchy {
             let (file, value) = V2_OOM_GROUP_SETTING;
             settings.push(("memory", file, value.to_owned()));
         }
-        self.write_settings(path, resources.memory_limit, settings)
+        let usage = self.read_usage(path)?;
+        check_memory_limit(resources, usage.working_set_bytes + usage.swapped_bytes)?;
+        self.write_settings(path, settings)
     }
 
     /// Changes the limits of a cgroup that contains other cgroups, and creates it if it does not exist.
@@ -192,7 +200,14 @@ impl CgroupHierarchy {
     ) -> Result<(), RuntimeError> {
         self.create_parent_cgroup(path)
             .map_err(|e| RuntimeError::NodeFailure(format!("create cgroup {path}: {e}")))?;
-        self.write_settings(path, resources.memory_limit, self.resource_settings(resources))
+        // Swap has to end even if the new memory limit is refused.
+        let (swap_settings, other_settings) = self
+            .resource_settings(resources)
+            .into_iter()
+            .partition(|(_, file, _)| *file == V2_SWAP_SETTING.0);
+        self.write_settings(path, swap_settings)?;
+        check_memory_limit(resources, self.read_usage(path)?.working_set_bytes)?;
+        self.write_settings(path, other_settings)
     }
 
     fn create_parent_cgroup(&self, path: &str) -> io::Result<()> {
@@ -212,18 +227,7 @@ impl CgroupHierarchy {
         Ok(())
     }
 
-    fn write_settings(
-        &self,
-        path: &str,
-        memory_limit: Option<i64>,
-        settings: Vec<CgroupSetting>,
-    ) -> Result<(), RuntimeError> {
-        let current_usage = self.read_usage(path)?.working_set_bytes;
-        if let Some(limit) = memory_limit.filter(|limit| i128::from(*limit) < i128::from(current_usage)) {
-            let message =
-                format!("attempting to set memory limit ({limit}) below current usage ({current_usage})");
-            return Err(RuntimeError::NodeFailure(message));
-        }
+    fn write_settings(&self, path: &str, settings: Vec<CgroupSetting>) -> Result<(), RuntimeError> {
         for (controller, file, value) in settings {
             let dir = self.controller_dir(controller, path);
             let file = dir.ok_or_else(|| RuntimeError::NotFound(format!("cgroup {path}")))?.join(file);
@@ -305,6 +309,16 @@ impl CgroupHierarchy {
             return Err(io::Error::other(format!("cannot remove cgroup {path:?}: invalid path")));
         }
         self.cgroup_dirs(path).iter().try_for_each(|dir| remove_cgroup_tree(dir))
+    }
+}
+
+/// Refuses a memory limit that would kill processes at once.
+fn check_memory_limit(resources: &LinuxContainerResources, used_bytes: u64) -> Result<(), RuntimeError> {
+    match resources.memory_limit {
+        Some(limit) if i128::from(limit) < i128::from(used_bytes) => Err(RuntimeError::NodeFailure(format!(
+            "attempting to set memory limit ({limit}) below current usage ({used_bytes})"
+        ))),
+        _ => Ok(()),
     }
 }
 

@@ -6,8 +6,8 @@
 //! program with several threads. Instead, the agent runs its own binary again with one of these subcommands
 //! (see [`run_helper_subcommand`]):
 //!
-//! * `shim` creates one container, is the parent of its main process, and owns its log, terminal and exit
-//!   code.
+//! * `shim` is the shim spawner, which forks one shim for each container. A shim creates its container, is the
+//!   parent of the main process, and owns the log, the terminal and the exit code.
 //! * `exec` runs one command inside a container.
 //! * `unpack` unpacks one image layer and can only write to the directory of that layer.
 //!
@@ -42,6 +42,7 @@ use tracing::Instrument;
 
 pub use api::*;
 pub use cgroup::background::BackgroundCgroup;
+pub use cgroup::compression::{CompressionScope, MemoryCompressor, PagingCounters};
 pub use cgroup::freezer::CgroupFreezer;
 pub use cgroup::node_resources::{AvailableToPods, HugePages, NodeResources, ResourceAmount};
 pub use cgroup::run_preflight_checks;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disk_space::{SpaceNeed, make_room_blocking};
-use runtime::{BackgroundCgroup, NodeResources};
+use runtime::{BackgroundCgroup, CompressionScope, MemoryCompressor, NodeResources};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 use rustix::process::Signal;
@@ -32,6 +32,10 @@ const MIN_MEMORY_BYTES: u64 = 80 << 20;
 const MAX_MEMORY_BYTES: u64 = 320 << 20;
 /// restic is killed when the node is this close to evicting pods. restic's limit leaves twice this margin free.
 const MEMORY_MARGIN_BYTES: u64 = 16 << 20;
+/// The memory of pods is compressed until restic can have this much, which suffices for about 200,000 files.
+const WANTED_MEMORY_BYTES: u64 = 128 << 20;
+/// Each round takes up to half a second.
+const MAX_COMPRESSION_ROUNDS: usize = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first version with exit codes for each cause, and with REST on a Unix socket.
 const MIN_VERSION: [u32; 2] = [0, 17];
@@ -57,6 +61,7 @@ pub(super) struct SessionConfig {
     pub lock_owner: String,
     pub cgroup_root: String,
     pub memory_threshold: EvictionLimit,
+    pub compressible_cgroup: Option<&'static str>,
     pub cancellation: CancellationToken,
 }
 
@@ -155,8 +160,37 @@ impl ResticSession {
         self.cache.borrow().as_ref().map_or(0, ResticCache::used_bytes)
     }
 
-    /// Returns how much memory restic and its cache may use now.
+    /// Makes room if the node compresses memory, and returns how much memory restic and its cache may use now.
     pub(super) fn memory_limit(&self) -> u64 {
+        let _priority = sys::NormalPriority::acquire();
+        for _ in 0..MAX_COMPRESSION_ROUNDS {
+            let Some(compressor) = self.detect_compressor() else { return self.measure_usable_memory() };
+            let missing_bytes = WANTED_MEMORY_BYTES.saturating_sub(self.measure_usable_memory());
+            if missing_bytes == 0
+                || self.config.cancellation.is_cancelled()
+                || compressor.compress(missing_bytes, CompressionScope::AllPages) == 0
+            {
+                break;
+            }
+        }
+        // Such a node reserves nothing for restic, so restic may borrow the memory below the eviction threshold. The kubelet
+        // counts that memory as available, and kills restic if pods thrash.
+        self.measure_usable_memory().max(MIN_MEMORY_BYTES)
+    }
+
+    fn detect_compressor(&self) -> Option<MemoryCompressor> {
+        MemoryCompressor::detect(&self.config.cgroup_root, self.config.compressible_cgroup?)
+    }
+
+    fn is_memory_exhausted(&self) -> bool {
+        let can_borrow = || {
+            self.detect_compressor().is_some()
+                && NodeResources::read(&self.config.cgroup_root, "").memory.available >= MEMORY_MARGIN_BYTES
+        };
+        self.measure_spare_memory().0 < MEMORY_MARGIN_BYTES && !can_borrow()
+    }
+
+    fn measure_usable_memory(&self) -> u64 {
         let (spare_bytes, capacity) = self.measure_spare_memory();
         let usable_bytes =
             spare_bytes.saturating_add(self.cached_bytes()).saturating_sub(2 * MEMORY_MARGIN_BYTES);
@@ -338,7 +372,7 @@ impl ResticSession {
             if self.config.cancellation.is_cancelled() {
                 return Err(AutoBackupError::Interrupted);
             }
-            if self.measure_spare_memory().0 < MEMORY_MARGIN_BYTES {
+            if self.is_memory_exhausted() {
                 return Err(FailureCause::NoMemory
                     .with_detail("restic was stopped to make room for pods")
                     .into());

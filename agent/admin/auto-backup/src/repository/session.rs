@@ -36,6 +36,8 @@ pub struct ResticHost {
     pub data_dir: PathBuf,
     pub cgroup_root: String,
     pub memory_threshold: EvictionLimit,
+    /// The cgroup of all pods, unless the settings forbid the compression of their memory.
+    pub compressible_cgroup: Option<&'static str>,
 }
 
 #[async_trait::async_trait]
@@ -89,6 +91,7 @@ impl ResticHost {
             lock_owner: lock_owner.to_owned(),
             cgroup_root: self.cgroup_root.clone(),
             memory_threshold: self.memory_threshold.clone(),
+            compressible_cgroup: self.compressible_cgroup,
             cancellation,
         };
         fs::DirBuilder::new()

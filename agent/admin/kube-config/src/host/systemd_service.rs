@@ -28,7 +28,11 @@ const UNIT_FILE: &str = "etc/systemd/system/bramble.service";
 const PACKAGED_UNIT_FILE: &str = "usr/lib/systemd/system/bramble.service";
 /// Keeps systemd-networkd from removing the agent's routes when it restarts.
 const NETWORKD_CONFIG_FILE: &str = "etc/systemd/networkd.conf.d/bramble.conf";
+const SLICE_CONFIG_FILE: &str = "etc/systemd/system/system.slice.d/10-bramble.conf";
 
+const SLICE_CONFIG_TEXT: &str = include_str!(
+    "../../../../../image-builder/layers/bramble/recipes/agent/files/root/usr/lib/systemd/system/system.slice.d/10-bramble.conf"
+);
 const PACKAGED_UNIT_TEXT: &str = include_str!("../../../../../systemd/bramble.service");
 const NETWORKD_CONFIG_TEXT: &str = include_str!(
     "../../../../../image-builder/layers/bramble/recipes/network/files/root/etc/systemd/networkd.conf.d/bramble.conf"
@@ -147,6 +151,7 @@ fn write_service_files(root: &Path, program: &Path) -> Result<()> {
         }
     }
     replace_file(&root.join(UNIT_FILE), unit_text().as_bytes(), 0o644)?;
+    replace_file(&root.join(SLICE_CONFIG_FILE), SLICE_CONFIG_TEXT.as_bytes(), 0o644)?;
     replace_file(&root.join(NETWORKD_CONFIG_FILE), NETWORKD_CONFIG_TEXT.as_bytes(), 0o644)
 }
 
@@ -162,13 +167,14 @@ fn remove_service_files(root: &Path) -> Result<()> {
         |link: &PathBuf| fs::read_link(link).is_ok_and(|target| target == Path::new(PROGRAM_LINK_TARGET));
     let links = PROGRAM_LINKS.map(|link| root.join(link)).into_iter().filter(is_ours);
     let optional_files = OPTIONAL_CONFIG_FILES.iter().map(|(path, _)| *path);
-    let files = optional_files.chain([UNIT_FILE, NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM]);
+    let files = optional_files.chain([UNIT_FILE, SLICE_CONFIG_FILE, NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM]);
     for path in links.chain(files.map(|file| root.join(file))) {
         remove_file(&path)?;
     }
     // Directories with other files stay.
-    for directory in
-        [NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM].iter().filter_map(|file| Path::new(file).parent())
+    for directory in [SLICE_CONFIG_FILE, NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM]
+        .iter()
+        .filter_map(|file| Path::new(file).parent())
     {
         let _ = fs::remove_dir(root.join(directory));
     }

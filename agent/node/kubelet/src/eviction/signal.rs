@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use runtime::NodeResources;
+
 use crate::KubeletConfig;
-use crate::node::machine_info::MachineInfo;
+use crate::container::resource_limits::PODS_CGROUP;
 use crate::node::pressure::PressureCondition;
 
 /// An eviction signal of upstream's kubelet. The order is that in which resources are reclaimed if several
@@ -129,10 +131,10 @@ pub(crate) fn read_signals(config: &KubeletConfig, group: ResourceGroup) -> Sign
 }
 
 fn read_memory_and_pids(config: &KubeletConfig) -> Vec<(EvictionSignal, SignalValue)> {
-    let machine = MachineInfo::read(config);
-    let memory = SignalValue { available: machine.available_memory_bytes, capacity: machine.memory_bytes };
-    let available_pids = machine.max_pids.saturating_sub(machine.used_pids);
-    let pids = SignalValue { available: available_pids, capacity: machine.max_pids };
+    let NodeResources { memory, pids, available_to_pods, .. } =
+        NodeResources::read(&config.cgroup_root, PODS_CGROUP);
+    let memory = SignalValue { available: available_to_pods.memory_bytes, capacity: memory.capacity };
+    let pids = SignalValue { available: available_to_pods.pids, capacity: pids.capacity };
     vec![(EvictionSignal::MemoryAvailable, memory), (EvictionSignal::PidAvailable, pids)]
 }
 

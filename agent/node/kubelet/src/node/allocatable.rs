@@ -14,9 +14,13 @@ use crate::eviction::EvictionSignal;
 use crate::node::machine_info::MachineInfo;
 
 const MIB: u64 = 1 << 20;
-/// Reserved on every node, together with 1/16 of the memory. As a master, an idle card image uses 82 MB with a
+/// Reserved without compression, together with 1/16 of the memory. As a master, an idle card image uses 82 MB with a
 /// 32-bit system and 112 MB with a 64-bit one, both with 1 GB. The system of a larger node has more pods.
 const DEFAULT_MEMORY_BYTES: u64 = 128 * MIB;
+/// Reserved with compression, together with 1/32 of the memory. This covers only the idle system: compression makes room
+/// for its peaks, and `MemoryMin` in the units keeps the agent and SSH in memory meanwhile.
+const DEFAULT_MEMORY_BYTES_WITH_COMPRESSION: u64 = 72 * MIB;
+const EXTRA_MEMORY_BYTES_WITH_64_BITS: u64 = 24 * MIB;
 const MAX_DEFAULT_MEMORY_BYTES: u64 = 512 * MIB;
 /// For the system's files and the cluster's state, or 5 % of a smaller disk.
 const DEFAULT_DISK_BYTES: u64 = 1024 * MIB;
@@ -148,8 +152,13 @@ impl NodeAllocatable {
         // Nobody else can use the memory of huge pages.
         let huge_pages =
             SharedResources { memory_bytes: machine.huge_page_bytes(), ..SharedResources::default() };
-        let default_memory =
-            (DEFAULT_MEMORY_BYTES + capacity.memory_bytes / 16).min(MAX_DEFAULT_MEMORY_BYTES);
+        let default_memory = if machine.has_memory_compression {
+            let extra_bytes = if machine.is_64_bit { EXTRA_MEMORY_BYTES_WITH_64_BITS } else { 0 };
+            DEFAULT_MEMORY_BYTES_WITH_COMPRESSION + extra_bytes + capacity.memory_bytes / 32
+        } else {
+            DEFAULT_MEMORY_BYTES + capacity.memory_bytes / 16
+        };
+        let default_memory = default_memory.min(MAX_DEFAULT_MEMORY_BYTES);
         let reservable_memory = capacity.without(huge_pages).without(eviction_threshold).memory_bytes;
         let reserved_memory = reserved.memory_bytes.filter(|bytes| *bytes < reservable_memory);
         let ignores_reserved_memory = reserved_memory != reserved.memory_bytes;
@@ -253,6 +262,18 @@ mod tests {
         assert_eq!(allocatable_mib(432, 43), 432 - 155 - 43);
         assert_eq!(allocatable_mib(8000, 100), 8000 - 512 - 100);
         assert_eq!(allocatable_mib(128, 12), 64 - 12);
+    }
+
+    #[test]
+    fn pi_2_card_offers_more_than_760_mib_with_compression() {
+        let eviction = (&crate::EvictionSettings::default()).try_into().unwrap();
+        let config = KubeletConfig { eviction, ..KubeletConfig::default() };
+        let allocatable_mib = |has_memory_compression| {
+            // `MemTotal` of that card.
+            let machine = MachineInfo { has_memory_compression, ..machine(961) };
+            config.node_allocatable(&machine).allocatable.memory_bytes / MIB
+        };
+        assert_eq!((allocatable_mib(false), allocatable_mib(true)), (676, 762));
     }
 
     #[test]

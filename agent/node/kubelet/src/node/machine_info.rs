@@ -16,12 +16,12 @@ pub struct MachineInfo {
     pub used_memory_bytes: u64,
     /// The size of the file system that holds the kubelet's state directory.
     pub disk_bytes: u64,
-    /// How much more memory pods can use. What is reserved for the system is not available to them.
-    pub available_memory_bytes: u64,
     pub max_pids: u64,
     /// The processes and threads that run, and those that are reserved for the system.
     pub used_pids: u64,
     pub huge_pages: Vec<HugePages>,
+    pub has_memory_compression: bool,
+    pub is_64_bit: bool,
 }
 
 impl MachineInfo {
@@ -33,11 +33,12 @@ impl MachineInfo {
             cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
             memory_bytes: resources.memory.capacity,
             used_memory_bytes: resources.memory.used(),
-            available_memory_bytes: resources.available_to_pods.memory_bytes,
             disk_bytes: disk.map_or(0, |disk| disk.f_blocks * disk.f_frsize),
             max_pids: resources.pids.capacity,
             used_pids: resources.pids.capacity.saturating_sub(resources.available_to_pods.pids),
             huge_pages: resources.huge_pages,
+            has_memory_compression: config.detect_memory_compressor().is_some(),
+            is_64_bit: cfg!(target_pointer_width = "64"),
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod allocatable;
+pub(crate) mod kernel_events;
 pub(crate) mod local_node;
 pub(crate) mod machine_info;
 pub(crate) mod overcommit;

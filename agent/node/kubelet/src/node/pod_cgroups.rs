@@ -15,30 +15,42 @@ use tokio_util::sync::CancellationToken;
 use crate::container::resource_limits::{
     self, BEST_EFFORT_CGROUP, BURSTABLE_CGROUP, MIN_CPU_SHARES, PODS_CGROUP,
 };
+use crate::node::kernel_events::KernelEventMonitor;
 use crate::node::local_node::LocalNode;
 use crate::node::machine_info::MachineInfo;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while pods
-/// that an earlier version of the agent started use more, and is then repeated.
+/// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while running pods
+/// use more, and is then repeated. The limits follow the node's swap until shut down, so that no pod uses a new swap file.
 pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
-    let machine = MachineInfo::read_without_blocking(&node.config).await;
-    let allocatable = node.config.node_allocatable(&machine);
-    if allocatable.ignores_reserved_memory {
-        let memory = format_size(machine.memory_bytes);
-        tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
-    }
-    let limits = allocatable.pods_cgroup_settings(node.config.pod_swap);
-    let mut has_failed = false;
-    while let Err(error) = set_node_limits(node, &limits).await {
-        if !has_failed {
-            tracing::warn!(%error, "cannot limit the resources of all pods, trying again every minute");
+    let swap_changes = KernelEventMonitor::for_swap_changes();
+    let (mut has_failed, mut had_compression) = (false, false);
+    loop {
+        let machine = MachineInfo::read_without_blocking(&node.config).await;
+        let allocatable = node.config.node_allocatable(&machine);
+        let compression = machine.has_memory_compression;
+        if std::mem::replace(&mut had_compression, compression) && !compression {
+            tracing::warn!("stopped memory compression, so fewer pods fit; it needs zram as the only swap");
         }
-        has_failed = true;
+        if allocatable.ignores_reserved_memory && !has_failed {
+            let memory = format_size(machine.memory_bytes);
+            tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
+        }
+        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap.unwrap_or(compression));
+        let result = set_node_limits(node, &limits).await;
+        match &result {
+            Ok(()) => tracing::info!(compression, "limited memory of pods"),
+            Err(_) if has_failed => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot limit the resources of all pods, trying again every minute")
+            }
+        }
+        has_failed = result.is_err();
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+            () = swap_changes.wait_for_event() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if has_failed => {}
         }
     }
 }

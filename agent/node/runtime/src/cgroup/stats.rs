@@ -127,6 +127,8 @@ impl CgroupFiles<'_> {
                 disk.device = path;
             }
         }
+        // Compressed memory would look like wear of the card.
+        disks.retain(|disk| !disk.device.starts_with("/dev/zram"));
         disks
     }
 
@@ -188,7 +190,7 @@ fn parse_v1_disk_io(bytes: &str, operations: &str) -> Vec<DiskIo> {
     devices.into_iter().filter_map(parse_device).collect()
 }
 
-fn parse_pressure(text: &str) -> Option<PressureStall> {
+pub(super) fn parse_pressure(text: &str) -> Option<PressureStall> {
     let parse_line = |kind: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(kind))?;
         Some(StallTime {

@@ -57,9 +57,10 @@ fn describe_memory(total: u64, available: u64) -> CheckResult {
     const NAME: &str = "memory";
     let found = format!("{} of {} MiB are available", available / MIB, total / MIB);
     let remedy = "stop programs that this machine does not need, or run fewer pods here";
-    if available < MIN_AVAILABLE_MEMORY {
+    // A full, healthy node keeps only a little more than a tenth of its memory available.
+    if available < MIN_AVAILABLE_MEMORY.min(total / 15) {
         CheckResult::problem(NAME, found, remedy)
-    } else if available < LOW_AVAILABLE_MEMORY {
+    } else if available < LOW_AVAILABLE_MEMORY.min(total / 10) {
         CheckResult::warning(NAME, found, remedy)
     } else if total < MIN_MEMORY {
         CheckResult::warning(NAME, found, "few pods fit on this machine; use one with 512 MB or more")
@@ -143,6 +144,7 @@ mod tests {
         assert_eq!(describe_memory(924 * MIB, 700 * MIB).status, CheckStatus::Ok);
         assert_eq!(describe_memory(924 * MIB, 60 * MIB).status, CheckStatus::Warning);
         assert_eq!(describe_memory(924 * MIB, 20 * MIB).status, CheckStatus::Problem);
+        assert_eq!(describe_memory(430 * MIB, 45 * MIB).status, CheckStatus::Ok);
         assert_eq!(describe_memory(230 * MIB, 150 * MIB).status, CheckStatus::Warning);
     }
 

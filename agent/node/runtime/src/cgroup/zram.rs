@@ -1,0 +1,62 @@
+//! The machine's swap, if all of it is compressed memory.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The content of all zram devices that are used for swap.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ZramUsage {
+    pub original_bytes: u64,
+    pub compressed_bytes: u64,
+    /// Includes the gaps that freed pages have left. The kernel charges this memory to no cgroup.
+    pub memory_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct ZramSwap {
+    sysfs_dirs: Vec<PathBuf>,
+    /// The unused swap space at the time of the detection.
+    pub free_bytes: u64,
+}
+
+impl ZramSwap {
+    /// Returns `None` if the machine has no swap, or if a swapped page could reach a disk. `root` contains `proc` and `sys`.
+    pub(super) fn detect(root: &Path) -> Option<Self> {
+        let mut swap = Self { sysfs_dirs: Vec::new(), free_bytes: 0 };
+        for line in fs::read_to_string(root.join("proc/swaps")).ok()?.lines().skip(1) {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let [path, "partition", size_kib, used_kib, ..] = fields[..] else { return None };
+            let dir = root.join(format!("sys/block/zram{}", path.strip_prefix("/dev/zram")?));
+            // A kernel that cannot write zram's pages to a disk lacks this file.
+            let backing_device = sys::ignore_missing(fs::read_to_string(dir.join("backing_dev"))).ok()?;
+            if backing_device.is_some_and(|device| device.trim() != "none") {
+                return None;
+            }
+            swap.free_bytes += size_kib.parse::<u64>().ok()?.saturating_sub(used_kib.parse().ok()?) << 10;
+            swap.sysfs_dirs.push(dir);
+        }
+        (!swap.sysfs_dirs.is_empty() && swap.read_usage().is_some()).then_some(swap)
+    }
+
+    pub(super) fn read_usage(&self) -> Option<ZramUsage> {
+        let mut usage = ZramUsage::default();
+        for dir in &self.sysfs_dirs {
+            let text = fs::read_to_string(dir.join("mm_stat")).ok()?;
+            let mut numbers = text.split_whitespace().map_while(|field| field.parse::<u64>().ok());
+            usage.original_bytes += numbers.next()?;
+            usage.compressed_bytes += numbers.next()?;
+            usage.memory_bytes += numbers.next()?;
+        }
+        Some(usage)
+    }
+
+    /// Frees the gaps that an ended pod has left, because the kernel does not report them as available memory.
+    pub(super) fn compact_if_fragmented(&self) {
+        if self.read_usage().is_some_and(|usage| usage.compressed_bytes < usage.memory_bytes / 10 * 9) {
+            for dir in &self.sysfs_dirs {
+                // If sysfs is read-only, the kernel still compacts when it runs out of memory.
+                let _ = fs::write(dir.join("compact"), "1");
+            }
+        }
+    }
+}
