@@ -102,8 +102,6 @@ pub(crate) struct SchedulerLoop {
     running_writes: JoinSet<FinishedWrite>,
     /// Pods with the time of their next attempt.
     retry_queue: BTreeSet<(Instant, NamespacedName)>,
-    /// Number of failed bindings of each pod.
-    bind_failures: BTreeMap<NamespacedName, u32>,
     /// The last message about each unschedulable pod, with the pod's UID.
     last_messages: BTreeMap<NamespacedName, (Option<String>, String)>,
     /// Pods for which a provisioner could not create a volume: the number of failures, and when another node
@@ -121,7 +119,6 @@ impl SchedulerLoop {
             metrics: config.metrics,
             running_writes: JoinSet::new(),
             retry_queue: BTreeSet::new(),
-            bind_failures: BTreeMap::new(),
             last_messages: BTreeMap::new(),
             provision_retries: BTreeMap::new(),
         }
@@ -514,19 +511,16 @@ impl SchedulerLoop {
         };
         match result {
             Ok(()) => {
-                self.bind_failures.remove(&key);
                 let message = format!("Successfully assigned {}/{} to {node}", key.0, key.1);
                 pod_events.record(ApiEvent::normal(&self.scheduler_name, &*pod, "Scheduled", message));
             }
             Err(_) => {
                 self.cache.forget_reservations(&plan);
                 if !self.cache.forget_pod(&key, &pod.uid().unwrap_or_default()) {
-                    self.bind_failures.remove(&key);
                     return;
                 }
-                let failures = self.bind_failures.entry(key.clone()).or_default();
-                let backoff = sys::doubled_delay(INITIAL_BIND_BACKOFF, *failures, MAX_BIND_BACKOFF);
-                *failures += 1;
+                let failures = self.cache.count_bind_failure(&key);
+                let backoff = sys::doubled_delay(INITIAL_BIND_BACKOFF, failures - 1, MAX_BIND_BACKOFF);
                 self.cache.add_unschedulable(key.clone());
                 self.retry_queue.insert((Instant::now() + backoff, key));
             }

@@ -485,6 +485,11 @@ impl ClusterState {
                 self.pod_failures.retain(|(owner, _), _| owner != uid);
             }
         }
+        // The pods of a deleted Job end after the Job, and have then been counted as failures again.
+        if let Some(owner) = pod::controller_of(meta).filter(|owner| self.metadata.get(&owner.uid).is_none())
+        {
+            self.pod_failures.retain(|(uid, _), _| *uid != owner.uid);
+        }
         if let (Object::Node(_), Some(name)) = (object, &meta.name) {
             self.heartbeats.remove(name);
             self.cidr_allocations.remove(name);
@@ -504,6 +509,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn failures_are_kept_only_as_long_as_their_job_or_its_pods() {
+        let (mut cluster, now) = (ClusterState::default(), Instant::now());
+        let job = json!({"metadata": {"name": "job", "uid": "job", "resourceVersion": "1"}});
+        let job = Object::from_json(typed::Job::KIND, job).unwrap();
+        for (change, name, expected) in
+            [(Change::Applied(job.clone()), "a", 1), (Change::Deleted(job), "b", 0)]
+        {
+            cluster.apply(change, now);
+            let pod = json!({"status": {"phase": "Failed"}, "metadata": {
+                "name": name, "uid": name, "resourceVersion": "2", "finalizers": ["batch.kubernetes.io/job-tracking"],
+                "ownerReferences": [{"apiVersion": "batch/v1", "kind": "Job", "name": "job", "uid": "job", "controller": true}],
+            }});
+            let pod = Object::from_json(Pod::KIND, pod).unwrap();
+            cluster.apply(Change::Applied(pod.clone()), now);
+            cluster.apply(Change::Deleted(pod), now);
+            assert_eq!(cluster.pod_failures.len(), expected);
+        }
+    }
 
     #[test]
     fn late_response_does_not_add_an_object_that_a_newer_list_lacks() {

@@ -158,6 +158,14 @@ impl ReconcileKey {
         Self { controller, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
+    /// Whether the change deletes the object that this key names, by its kind and name or by its uid.
+    pub(crate) fn is_deleted_by(&self, diff: &Diff) -> bool {
+        let Diff { old: Some(object), new: None } = diff else { return false };
+        object.meta().uid.as_ref() == Some(&self.name)
+            || (self.controller.kind == Some(object.kind())
+                && ObjectName::from_metadata(object.meta()) == ObjectName::new(&self.namespace, &self.name))
+    }
+
     /// Runs the reconcile function. The reconciled object is the reason for its writes, so the API has to confirm
     /// the cached version before anything is destroyed.
     pub(crate) fn reconcile(&self, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {

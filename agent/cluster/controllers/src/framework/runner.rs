@@ -166,7 +166,13 @@ impl ControllerManager {
                 |object: &Option<Object>| object.as_ref().and_then(|object| object.meta().generation);
             let generation_changed = generation(&diff.old) != generation(&diff.new);
             for key in keys_to_reconcile(self.controllers, &self.cluster, &diff) {
-                if generation_changed { self.queue.add_without_backoff(key) } else { self.queue.add(key) }
+                if key.is_deleted_by(&diff) {
+                    self.queue.add_after_deletion(key);
+                } else if generation_changed {
+                    self.queue.add_without_backoff(key);
+                } else {
+                    self.queue.add(key);
+                }
             }
         }
     }

@@ -58,12 +58,17 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
     /// Queues a key because its specification changed. Resets the backoff of the key, because the next
     /// attempt may succeed.
     pub(crate) fn add_without_backoff(&mut self, key: K) {
-        if self.failure_counts.remove(&key).is_some()
-            && let Some(due_time) = self.due_times.remove(&key)
-        {
-            self.delayed.remove(&(due_time, key.clone()));
+        if self.failure_counts.remove(&key).is_some() {
+            self.cancel_timer(&key);
         }
         self.add(key);
+    }
+
+    /// Queues a key because its object was deleted. The timer of a Job can be weeks ahead, so the deleted Jobs of a
+    /// CronJob would fill the memory with timers.
+    pub(crate) fn add_after_deletion(&mut self, key: K) {
+        self.cancel_timer(&key);
+        self.add_without_backoff(key);
     }
 
     /// Queues a key at `due_time` or earlier.
@@ -127,10 +132,14 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
         let failures = self.failure_counts.entry(key.clone()).or_insert(0);
         let backoff = sys::doubled_delay(INITIAL_RETRY_BACKOFF, *failures, MAX_RETRY_BACKOFF).max(min_wait);
         *failures += 1;
+        self.cancel_timer(key);
+        self.add_at(key.clone(), now + backoff);
+    }
+
+    fn cancel_timer(&mut self, key: &K) {
         if let Some(due_time) = self.due_times.remove(key) {
             self.delayed.remove(&(due_time, key.clone()));
         }
-        self.add_at(key.clone(), now + backoff);
     }
 
     fn push_unless_queued(&mut self, key: K) {

@@ -73,6 +73,8 @@ pub(crate) struct SchedulerCache {
     nominated_nodes: BTreeMap<NamespacedName, String>,
     /// The last attempt for each pod that has no node yet.
     attempts: BTreeMap<NamespacedName, SchedulingAttempt>,
+    /// Number of failed bindings of each pod that has no node.
+    bind_failures: BTreeMap<NamespacedName, u32>,
     /// UIDs of pods that the scheduler is deleting, until the API confirms it.
     pods_being_deleted: BTreeSet<String>,
     /// The keys in the current initial lists of pods and of nodes.
@@ -167,6 +169,7 @@ impl SchedulerCache {
         if is_bound || is_replaced || is_pod_finished(&pod) {
             self.nominated_nodes.remove(&key);
             self.attempts.remove(&key);
+            self.bind_failures.remove(&key);
         } else if let Some(node) = nominated_node_in_status(&pod) {
             self.nominated_nodes.insert(key.clone(), node.to_owned());
         }
@@ -209,6 +212,7 @@ impl SchedulerCache {
         }
         self.nominated_nodes.remove(key);
         self.attempts.remove(key);
+        self.bind_failures.remove(key);
         self.assumed_pods.remove(key);
         self.active_pods.remove(key);
         self.unschedulable.remove(key);
@@ -306,6 +310,13 @@ impl SchedulerCache {
         let attempt = SchedulingAttempt::start(self.attempts.get(key));
         self.attempts.insert(key.clone(), attempt);
         attempt
+    }
+
+    /// Returns the number of the pod's failed bindings, including this one.
+    pub(crate) fn count_bind_failure(&mut self, key: &NamespacedName) -> u32 {
+        let failures = self.bind_failures.entry(key.clone()).or_default();
+        *failures += 1;
+        *failures
     }
 
     pub(crate) fn has_active_pods(&self) -> bool {
@@ -488,4 +499,22 @@ fn scheduling_properties(node: &Node) -> impl PartialEq + '_ {
         status.and_then(|s| s.capacity.as_ref()),
         is_not_ready(node),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn failed_bindings_are_forgotten_when_the_pod_is_deleted_or_bound() {
+        let (mut cache, key) = (SchedulerCache::default(), ("default".to_owned(), "web".to_owned()));
+        assert_eq!([cache.count_bind_failure(&key), cache.count_bind_failure(&key)], [1, 2]);
+        cache.remove_pod(&key);
+        assert_eq!(cache.count_bind_failure(&key), 1);
+        let pod = json!({"metadata": {"namespace": "default", "name": "web"}, "spec": {"nodeName": "pi", "containers": []}});
+        cache.upsert_pod(Arc::new(serde_json::from_value(pod).unwrap()));
+        assert!(cache.bind_failures.is_empty());
+    }
 }

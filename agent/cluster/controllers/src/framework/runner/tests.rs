@@ -17,10 +17,13 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::ControllerManager;
+use crate::cache::cluster_state::Change;
 use crate::cache::kind::{KindId, KindInfo};
+use crate::framework::controller::ReconcileKey;
 use crate::framework::executor::WriteExecutor;
 use crate::framework::write::{ApiWrite, DeletionPropagation, TargetObject};
-use crate::testing::{ApiStatusError, SimulatedApi};
+use crate::testing::{ApiStatusError, SimulatedApi, parse_object, test_config};
 use crate::{ControllerManagerConfig, pod};
 
 type TestResponseBody = UnsyncBoxBody<Bytes, Infallible>;
@@ -434,4 +437,29 @@ async fn nodes_get_time_to_report_after_a_stall_of_the_controllers() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!is_ready());
     shutdown.cancel();
+}
+
+#[tokio::test]
+async fn timers_end_with_their_objects() {
+    let api = SimulatedApiServer::new(0);
+    let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Event>(&());
+    api.with_api(|sim| sim.kinds.push(KindInfo { resource, namespaced: true }));
+    let now = tokio::time::Instant::now();
+    let mut manager = ControllerManager::new(crate::CONTROLLERS, test_config(), api.client());
+    manager.cluster = api.with_api(|sim| sim.cluster_state(now));
+    let due_time = now + Duration::from_secs(30 * 24 * 3600);
+    for (group, kind, key) in [
+        ("batch", "Job", ReconcileKey::new(&crate::workloads::job::JOB_CONTROLLER, "default", "name")),
+        ("", "Event", ReconcileKey::new(&crate::cleanup::podgc::EVENT_TTL_CONTROLLER, "", "Event-uid")),
+    ] {
+        let mut kind_ids = (0..api.with_api(|sim| sim.kinds.len())).map(KindId);
+        let kind_id = kind_ids.find(|id| manager.cluster.is_kind(*id, group, kind)).unwrap();
+        let metadata = json!({"namespace": "default", "name": "name", "uid": format!("{kind}-uid"), "resourceVersion": "1000"});
+        let object = parse_object(kind_id, json!({"metadata": metadata}));
+        manager.queue.add_at(key, due_time);
+        manager.apply_change(Change::Applied(object.clone()));
+        assert_eq!(manager.queue.next_due(), Some(due_time), "{kind}");
+        manager.apply_change(Change::Deleted(object));
+        assert_eq!(manager.queue.next_due(), None, "{kind}");
+    }
 }
