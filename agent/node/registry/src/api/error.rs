@@ -75,8 +75,12 @@ impl RegistryApiError {
     /// The Kubernetes API, which stores the names of images, does not answer or refuses a change.
     pub(crate) fn from_api_error(error: &ApiError) -> Self {
         match error {
-            // For example, an object with too many images is too large.
-            ApiError::Status(status) if matches!(status.code, 400 | 403 | 413 | 422) => {
+            ApiError::Status(status) if status.code == 413 => {
+                let message = "the repository has too many images: delete old tags, and set deleteUntaggedAfterDays in the \
+                               ConfigMap bramble-registry in kube-system";
+                Self::new(StatusCode::BAD_REQUEST, "DENIED", message)
+            }
+            ApiError::Status(status) if matches!(status.code, 400 | 403 | 422) => {
                 let message = format!("the Kubernetes API refuses this: {}", status.message);
                 Self::new(StatusCode::BAD_REQUEST, "DENIED", message)
             }
