@@ -1,6 +1,7 @@
 """Decides from the samples of a run whether something grows."""
 
 import itertools
+import math
 import statistics
 from collections import defaultdict
 from typing import NamedTuple, TypedDict
@@ -8,6 +9,7 @@ from typing import NamedTuple, TypedDict
 FAILED_STEPS = "failed steps"
 # The first events expire after an hour, and their deletions stay in the history of watches for up to ten minutes.
 FIRST_JUDGED_MINUTE = 70
+DEFAULT_JUDGED_MINUTES = 50
 # After an election, the new leader fills its caches and the former leader frees them.
 SETTLING_SAMPLES = 3
 # The pairs of 20 samples without an election.
@@ -113,7 +115,9 @@ def judge_samples(samples: list[Sample]) -> tuple[str, list[str]]:
     minutes = [1, *(minute for minute in (FIRST_JUDGED_MINUTE, (FIRST_JUDGED_MINUTE + end) / 2) if minute < end), end]
     titles = ["what", *(f"minute {minute:.0f}" for minute in minutes), "growth for 1,000 Jobs", "limit"]
     lines, failed_checks = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"], find_restarts(samples)
-    for row, limit in LIMITS.items():
+    length_factor = max(1, (end - FIRST_JUDGED_MINUTE) / DEFAULT_JUDGED_MINUTES)
+    for row, default_limit in LIMITS.items():
+        limit = default_limit and math.ceil(default_limit / length_factor)
         slopes = [(growth_per_thousand_jobs(points), points) for points in collect_series(samples, row)]
         slope, points = max(slopes, key=lambda pair: (pair[0] is None, pair[0] or 0), default=(None, list[Point]()))
         if slope is None:
