@@ -3,7 +3,6 @@
 import argparse
 import math
 import os
-import statistics
 import sys
 import time
 from contextlib import suppress
@@ -137,18 +136,23 @@ def delete_burst(api: ApiClient, agent: Path) -> None:
         time.sleep(0.05)
 
 
+def read_memory_kib(process: Path, field: str) -> int:
+    return int(first_match(rf"^{field}:\s+(\d+)", (process / "smaps_rollup").read_text()))
+
+
 def anonymous_memory_kib(process: Path) -> int:
-    return int(first_match(r"^Anonymous:\s+(\d+)", (process / "smaps_rollup").read_text()))
+    return read_memory_kib(process, "Anonymous")
 
 
-def median_shim_memory_kib(agent: Path) -> float:
-    sizes: list[int] = []
+def find_shims(agent: Path) -> list[Path]:
+    """The shims on the node of this agent, and their spawner."""
+    shims: list[Path] = []
     namespace = os.readlink(agent / "ns/pid")
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if os.readlink(process / "ns/pid") == namespace and (process / "cmdline").read_bytes().split(b"\0")[1:2] == [b"shim"]:
-                sizes.append(anonymous_memory_kib(process))
-    return statistics.median(sizes)
+                shims.append(process)
+    return shims
 
 
 def measure_pod_start(rounds: int) -> str:
@@ -162,10 +166,8 @@ def measure_pod_start(rounds: int) -> str:
     probe_times_ms = measure_single_starts(api, rounds, has_probe=True)
     single_times_ms = measure_single_starts(api, rounds, has_probe=False)
     burst_times_ms: list[float] = []
-    shim_sizes_kib: list[float] = []
     for _ in range(math.ceil(rounds * BURST_PODS_PER_ROUND / BURST_PODS)):
         burst_times_ms.append(start_burst(api, node))
-        shim_sizes_kib.append(median_shim_memory_kib(agent))
         delete_burst(api, agent)
     time.sleep(HEAP_TRIM_SECONDS)
     heap, pod_count = "heap (anonymous memory) of the agent", len(burst_times_ms) * BURST_PODS
@@ -174,7 +176,6 @@ def measure_pod_start(rounds: int) -> str:
             "API create -> Running, with a readiness probe, ms": probe_times_ms,
             "API create -> Running, without probes, ms": single_times_ms,
             f"{BURST_PODS} pods at once on one node, ms": burst_times_ms,
-            "private memory of each container's shim, KiB": shim_sizes_kib,
             f"{heap} before, MiB": [heap_before_kib / 1024],
             f"{heap} after {pod_count:,} pods came and went, MiB": [anonymous_memory_kib(agent) / 1024],
         }
