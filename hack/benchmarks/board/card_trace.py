@@ -52,6 +52,12 @@ def map_fixed_blocks(image: str) -> dict[int, str]:
     return owners | dict.fromkeys(map(int, journal.split()), EXT4_JOURNAL)
 
 
+def current_sync_period() -> int:
+    """Changes 15 and 45 s after a full minute. A sync during the run of a CronJob would write files that are too young for the
+    kernel's writeback."""
+    return round(time.time() / SYNC_INTERVAL)
+
+
 class CardTrace:
     """Reads the trace of hack/lib/sd-card."""
 
@@ -61,11 +67,11 @@ class CardTrace:
         # A deleted file keeps its blocks here until another file gets them.
         self.block_owners = map_fixed_blocks(str(directory / "disk.img"))
         self.trace = (directory / "card.trace").open("w+")
-        self.last_sync_time = time.monotonic()
+        self.synced_period = current_sync_period()
 
     def sync_if_due(self) -> None:
-        if time.monotonic() >= self.last_sync_time + SYNC_INTERVAL:
-            self.last_sync_time = time.monotonic()
+        if (period := current_sync_period()) != self.synced_period:
+            self.synced_period = period
             lab.run_command("sync", "--file-system", self.root)
 
     def map_directory(self, path: str) -> None:
