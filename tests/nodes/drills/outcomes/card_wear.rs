@@ -20,11 +20,14 @@ fn start_node_with_card() -> DrillCluster {
         "--nodes 1 --disk 2G",
         "BRAMBLE_WEAR_DAY_SECONDS=15",
     );
+    // With cgroup v1, recent kernels count the requests to a disk only after a limit was set for it. 0 is no limit.
     cluster.run(
         1,
         "set -e; disk=/sys/dev/block/$(mountpoint -d /var)
          mount -t tmpfs card /sys/block; mkdir -p /sys/block/mmcblk0/device; cd /sys/block/mmcblk0
-         ln -s $disk/dev $disk/stat .; echo 32768 >size; echo SD >device/type",
+         ln -s $disk/dev $disk/stat .; echo 32768 >size; echo SD >device/type
+         limit=/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device
+         [ ! -e $limit ] || echo $(cat dev) 0 >$limit",
     );
     cluster.node_actions(1, "--restart-agent");
     cluster.wait_for_success(1, "kube-config healthy");
