@@ -5,7 +5,6 @@ import http.client
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
 
 from benchmarks.board import workloads
 from benchmarks.board.connection import STEP_TIMEOUT, NodeApi, StepError, bramble_api, entered_lan
@@ -64,12 +63,12 @@ def read_page(site: str) -> str | None:
             return None
 
 
-def wait_for_site(site: str, allows_wrong_page: bool) -> float:
+def wait_for_site(site: str) -> float:
     """Returns the time of the first answer after the last failure."""
     deadline, first_answer = time.monotonic() + STEP_TIMEOUT, None
     while time.monotonic() < deadline:
         page = read_page(site)
-        if page != site and page in SITES and not allows_wrong_page:
+        if page != site and page in SITES:
             raise StepError(f"a visitor of {site} got the page of {page}")
         first_answer = (first_answer or time.monotonic()) if page == site else None
         if first_answer and time.monotonic() - first_answer > STABLE_SECONDS:
@@ -78,12 +77,12 @@ def wait_for_site(site: str, allows_wrong_page: bool) -> float:
     raise StepError(f"{site} does not answer after {STEP_TIMEOUT} s")
 
 
-def wait_for_sites(allows_wrong_page: bool = False) -> float:
+def wait_for_sites() -> float:
     with entered_lan(), ThreadPoolExecutor(len(SITES)) as pool:
-        return max(pool.map(partial(wait_for_site, allows_wrong_page=allows_wrong_page), SITES))
+        return max(pool.map(wait_for_site, SITES))
 
 
-def measure_power_cut(allows_wrong_page: bool = False) -> float:
+def measure_power_cut() -> float:
     # The nodes of the lab start one after the other. Their agents wait for this lock, and so start together.
     with (lab.CLUSTER.directory / "power.lock").open("a") as power_switch:
         fcntl.flock(power_switch, fcntl.LOCK_EX)
@@ -91,4 +90,4 @@ def measure_power_cut(allows_wrong_page: bool = False) -> float:
             for node in NODES:
                 lab.run_on_node(node, action)
     start_time = time.monotonic()
-    return wait_for_sites(allows_wrong_page) - start_time
+    return wait_for_sites() - start_time
