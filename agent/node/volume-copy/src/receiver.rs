@@ -14,6 +14,7 @@ use rustix::fs::FileType;
 use self::content::PendingContent;
 use self::new_inodes::NewInodes;
 pub use self::prebuilt::PrebuiltDirectory;
+use crate::block::block_count;
 use crate::checksum::checksum_bytes;
 use crate::error::{CopyError, Result, file_error};
 use crate::inode_map::InodeSet;
@@ -22,6 +23,9 @@ use crate::store::{
     CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_IN_PLACE_FILES, MAX_LISTING_BYTES, ObjectPatch,
     ReadSource, ReusableFiles, now_seconds, shard_of,
 };
+
+/// Less than one batch of [`sys::WriteBack`]. Its waits consume write errors, which only `syncfs` reports again.
+const MAX_IN_PLACE_BLOCKS: u64 = 64;
 
 #[derive(Clone, Copy)]
 struct ListingSummary {
@@ -299,7 +303,8 @@ impl<'a> PendingCopy<'a> {
             return Ok(());
         }
         // Even a small transfer checks the free space, because many small transfers would fill the disk too.
-        if self.content.has_written() {
+        let written_blocks = self.content.written_blocks;
+        if written_blocks > 0 {
             self.check_free_space()?;
         }
         let (kept_ids, mut damaged_ids) = self.list_tree(root)?;
@@ -317,7 +322,7 @@ impl<'a> PendingCopy<'a> {
         if let Some(prebuilt) = &mut self.prebuilt {
             prebuilt.record_commit(self.store, self.new_inodes.positions.ids(), &journal.info);
         }
-        damaged_ids.extend(self.commit_journal(&journal)?);
+        damaged_ids.extend(self.commit_journal(&journal, written_blocks)?);
         self.store.update_health(|health| {
             health.damaged_ids = damaged_ids;
             // After the clock was set back, the ctime of a changed object would look as if the object was verified.
@@ -327,19 +332,26 @@ impl<'a> PendingCopy<'a> {
     }
 
     /// Returns the inodes whose changes were lost to damage.
-    fn commit_journal(&self, journal: &CommitJournal) -> Result<Vec<u64>> {
+    fn commit_journal(&self, journal: &CommitJournal, written_blocks: u64) -> Result<Vec<u64>> {
         // A move finds the objects to check by their ctime, and a repair must not skip pages that look intact.
         let is_regular = self.previous_info.is_some()
             && !journal.info.origin.is_final
             && self.damaged_ids.is_empty()
             && self.damaged_shards.is_empty();
-        let is_small = self.new_inodes.positions.len() <= MAX_IN_PLACE_FILES
+        let is_small = written_blocks <= MAX_IN_PLACE_BLOCKS
+            && self.new_inodes.positions.len() <= MAX_IN_PLACE_FILES
             && self.store.list_small_pending().is_some();
         let Some(reusable) = self.reusable_files.as_ref().filter(|_| is_regular && is_small) else {
             return self.store.commit(journal);
         };
         let new_ids: Vec<u64> =
             self.new_inodes.positions.ids().filter(|id| !self.previous_ids.contains(*id)).collect();
+        // An interrupted transfer may have written most blocks of a new object.
+        for id in &new_ids {
+            if block_count(self.store.read_object_size(*id)?) > MAX_IN_PLACE_BLOCKS {
+                return self.store.commit(journal);
+            }
+        }
         self.store.commit_in_place(journal, &new_ids, reusable)
     }
 

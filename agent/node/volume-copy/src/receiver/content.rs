@@ -68,6 +68,7 @@ pub(super) struct PendingContent<'a> {
     segment_checksums: PartTable,
     open_file: Option<OpenFile>,
     write_back: sys::WriteBack,
+    pub written_blocks: u64,
     pub tables: DigestTables<'a>,
 }
 
@@ -93,12 +94,9 @@ impl<'a> PendingContent<'a> {
             segment_checksums,
             open_file,
             write_back,
+            written_blocks: 0,
             tables: DigestTables::new(store),
         }
-    }
-
-    pub(super) fn has_written(&self) -> bool {
-        self.open_file.is_some()
     }
 
     pub(super) fn is_patched(&self, id: u64) -> bool {
@@ -160,6 +158,7 @@ impl<'a> PendingContent<'a> {
             let bits = self.patched_blocks.get(id, index / 64).unwrap_or(0);
             self.patched_blocks.insert(id, index / 64, bits | 1 << (index % 64));
         }
+        self.written_blocks += 1;
         open.written_bytes += data.len() as u64;
         open.end_block = open.end_block.max(index.saturating_add(1));
         self.open_file = Some(open);

@@ -153,3 +153,13 @@ fn appended_line_creates_no_file_and_changes_few_pages() {
     let pages = old.values().zip(new.values()).flat_map(|(old, new)| old.chunks(4096).zip(new.chunks(4096)));
     assert!(pages.filter(|(old, new)| old != new).count() <= 7);
 }
+
+#[test]
+fn large_new_file_is_not_committed_in_place() {
+    let fixture = Fixture::new();
+    fixture.copy();
+    fs::write(fixture.source.join("large"), random_bytes(1 << 20, 1)).unwrap();
+    assert!(fixture.copy_at_most(900 << 10).is_err());
+    fixture.copy();
+    assert!(!fixture.store.path().join("journal-spare").exists());
+}
