@@ -285,7 +285,7 @@ impl VolumeCopyService {
         loop {
             tokio::time::sleep(delay).await;
             let mut overdue_reporter = None;
-            if failures == 0 && postponement_reporter.is_none() {
+            if failures == 0 {
                 self.report_fault(&mut overdue_reporter, &volume, &CopyFault::Overdue);
             }
             let _permit = self.copy_permits.acquire().await;
@@ -313,8 +313,10 @@ impl VolumeCopyService {
             let old_message = self.copy_problems.lock().insert(volume.name.clone(), message.clone());
             (delay, failures) = (backoff.next_delay(), failures + 1);
             // These attempts may have read the volume. A wait for a lost node does not use the card.
-            if matches!(error, LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Refused(_))) {
-                delay = pacer.record_copy(started_at.elapsed(), delay);
+            if purpose == CopyPurpose::Update
+                && matches!(error, LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Refused(_)))
+            {
+                delay = pacer.record_copy(started_at.elapsed(), delay).min(MAX_RETRY_DELAY);
             }
             if failures == REPORTED_FAILURE_COUNT
                 || (failures > REPORTED_FAILURE_COUNT && old_message.as_ref() != Some(&message))

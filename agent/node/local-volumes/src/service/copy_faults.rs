@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine_monitor::{ObjectFault, ObjectFaultReporter, PhysicalTask, ProblemKind, Remedy, RemedyCommand};
+use machine_monitor::{
+    ObjectFault, ObjectFaultReporter, PhysicalTask, ProblemKind, Remedy, RemedyCommand, UpdateImpact,
+};
 use sys::format_error_chain;
 use volume_rules::LocalVolume;
 
@@ -27,6 +29,10 @@ pub(super) enum CopyFault<'a> {
     NoNode,
     Failed(&'a LocalVolumeError),
     Overdue,
+    /// The copies would take too much of the card's time at the claim's interval.
+    Postponed {
+        sustainable_interval: Duration,
+    },
     Damaged,
     /// The node cannot tell whether its directory has the newest data.
     Unconfirmed(&'a LocalVolumeError),
@@ -40,7 +46,7 @@ impl CopyFault<'_> {
             Self::NoNode | Self::Unconfirmed(_) => MIN_FAULT_DELAY,
             Self::Failed(_) => interval.clamp(MIN_FAULT_DELAY, MAX_FAULT_DELAY),
             Self::Overdue => interval.max(MIN_OVERDUE_DELAY),
-            Self::Damaged => Duration::ZERO,
+            Self::Postponed { .. } | Self::Damaged => Duration::ZERO,
         }
     }
 
@@ -87,6 +93,24 @@ impl CopyFault<'_> {
                     "To copy less often, raise the claim's annotation bramble.io/copy-interval",
                 ),
             ),
+            Self::Postponed { sustainable_interval } => (
+                ProblemKind::CopyOverdue,
+                format!(
+                    "The volume {claim} is copied less often than its interval asks, because copies may take only a tenth of \
+                     the time of {own_node}. {risk} A copy that is older than three intervals is not recovered automatically."
+                ),
+                list_volumes("See the age of the copy")
+                    .correct_object(
+                        format!(
+                            "Raise the claim's annotation bramble.io/copy-interval to {}m",
+                            sustainable_interval.as_secs().div_ceil(60)
+                        ),
+                        CLAIM_KIND,
+                        namespace,
+                        name,
+                    )
+                    .advise("Or move the volume to a node with a faster disk"),
+            ),
             Self::Damaged => (
                 ProblemKind::CopyDamaged,
                 format!("The copy of the volume {claim} on {node} has damaged files."),
@@ -104,7 +128,13 @@ impl CopyFault<'_> {
             Self::Failed(error) | Self::Unconfirmed(error) => format_error_chain(*error),
             _ => String::new(),
         };
-        let fault = ObjectFault::new(kind, CLAIM_KIND, namespace, name).blocking_updates();
+        let fault = ObjectFault::new(kind, CLAIM_KIND, namespace, name);
+        // Postponed copies succeed, and an update that waited for them to become faster would never start.
+        let fault = if matches!(self, Self::Postponed { .. }) {
+            fault.with_update_impact(UpdateImpact::Harmless)
+        } else {
+            fault.blocking_updates()
+        };
         Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
     }
 }
@@ -197,6 +227,13 @@ mod tests {
             assert!(list_reasons_after(state_dir, copy_node, delay / 2).await.is_empty(), "{reason}");
             assert_eq!(list_reasons_after(state_dir, copy_node, delay * 2).await, [reason]);
         }
+    }
+
+    #[test]
+    fn postponed_copies_name_an_interval_that_can_be_kept() {
+        let volume = LocalVolume { claim: "home/db".to_owned(), ..LocalVolume::default() };
+        let fault = CopyFault::Postponed { sustainable_interval: Duration::from_secs(901) };
+        assert!(fault.describe(&volume).unwrap().remedy().to_string().contains("copy-interval to 16m"));
     }
 
     #[test]
