@@ -54,12 +54,23 @@ def wait_for_copy() -> None:
     sys.exit("no copy was made within half an hour")
 
 
-def create_volume() -> Path:
-    """Returns its directory on this machine, with 100,000 small files and one of 1 GB."""
+def create_empty_volume() -> Path:
+    """Returns its directory on this machine."""
     lab.ApiClient().request("POST", "/api/v1/namespaces/default/persistentvolumeclaims", CLAIM)
     run_on_node(1, "kubectl", "wait", "pvc/data", "--for=jsonpath={.status.phase}=Bound")
     path = run_on_node(1, "kubectl", "get", "pv", "-o", "jsonpath={.items[0].spec.local.path}")
     volume = lab.CLUSTER.directory / "n1/disk" / path.lstrip("/")
+    volume.mkdir(parents=True, exist_ok=True)
+    return volume
+
+
+def enable_copies() -> None:
+    run_on_node(1, "kubectl", "annotate", "pvc", "data", f"bramble.io/copy-interval={INTERVAL_SECONDS}s")
+
+
+def create_volume() -> Path:
+    """Returns a directory with 100,000 small files and one of 1 GB."""
+    volume = create_empty_volume()
     for directory in range(100):
         (volume / str(directory)).mkdir(parents=True)
         for file in range(1000):
@@ -79,7 +90,7 @@ def measure_volumes(args: argparse.Namespace) -> tuple[str, list[str]]:
     with lab.temporary_cluster(args.bin, "--nodes", "2", "--no-workload"):
         volume, pids = create_volume(), lab.agent_pids()
         with MemorySampler(pids) as memory:
-            run_on_node(1, "kubectl", "annotate", "pvc", "data", f"bramble.io/copy-interval={INTERVAL_SECONDS}s")
+            enable_copies()
             wait_for_copy()
             for _ in range(args.rounds):
                 wait_for_copy()
