@@ -78,7 +78,8 @@ impl TestCluster {
         cluster
     }
 
-    fn start_nodes(&self, args: &str, variables: &str) {
+    /// Starts a cluster of [`Self::not_started`], with arguments of `hack/up` and environment variables for the agents.
+    pub fn start_nodes(&self, args: &str, variables: &str) {
         let line = format!(
             "{variables} hack/up --no-workload --name {} --bin {} {args}",
             self.name,

@@ -20,6 +20,7 @@ mod caught_up;
 mod cluster;
 pub mod host_snapshot;
 pub mod image_archive;
+mod node_clocks;
 mod object_api;
 mod object_waits;
 mod occupied_ports;
@@ -31,6 +32,7 @@ use std::path::PathBuf;
 
 pub use api_connection::tls_config_from_kubeconfig;
 pub use cluster::{CommandOutput, TestCluster};
+pub use node_clocks::NodeClocks;
 pub use object_api::ObjectApi;
 pub use waits::{WAIT_DEADLINE, poll_until};
 

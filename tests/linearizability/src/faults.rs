@@ -3,8 +3,6 @@
 //! Each node has a file system of its own, so that its disk can stop, and a library that shifts its clock.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::Write;
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,7 +11,7 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use tests::TestCluster;
+use tests::{NodeClocks, TestCluster};
 
 pub const NODES: usize = 3;
 /// The files take only the space that is used.
@@ -128,19 +126,15 @@ fn fault_at_random_time(rng: &mut StdRng, kind: FaultKind, node: usize) -> Fault
 #[derive(Debug)]
 pub struct FaultyCluster {
     pub cluster: TestCluster,
+    clocks: NodeClocks,
 }
 
 impl FaultyCluster {
     pub fn start(name: &str) -> Self {
-        let this = Self { cluster: TestCluster::not_started(name) };
-        this.create_disks();
-        this.install_clock_library();
-        // The agent may set the clock of its node, which is that of the machine.
-        this.run_on_host(&format!(
-            "setpriv --bounding-set -sys_time hack/up --no-workload --name {} --nodes {NODES} --bin {}",
-            this.cluster.cluster_name(),
-            tests::agent_path().display()
-        ));
+        let cluster = TestCluster::not_started(name);
+        create_disks(&cluster);
+        let this = Self { clocks: NodeClocks::install(&cluster, NODES), cluster };
+        this.cluster.start_nodes(&format!("--nodes {NODES}"), "");
         this.cluster.wait_for_three_voters(1);
         this
     }
@@ -186,9 +180,9 @@ impl FaultyCluster {
                 }
             }
             FaultKind::ShiftClock(seconds) => {
-                self.shift_clock(node, seconds);
+                self.clocks.set_offset(node, seconds);
                 std::thread::sleep(duration);
-                self.shift_clock(node, 0);
+                self.clocks.set_offset(node, 0);
             }
         }
     }
@@ -216,61 +210,43 @@ impl FaultyCluster {
     }
 
     fn block_disk(&self, node: usize, duration: Duration) {
-        let disk = self.disk_path(node);
+        let disk = disk_path(&self.cluster, node);
         let seconds = duration.as_secs_f64();
         // A session of its own, so that the disk continues even if the test is killed. Processes that wait for
         // a frozen file system cannot be killed.
-        self.run_on_host(&format!(
-            "setsid --wait sh -c 'fsfreeze --freeze {0} && {{ sleep {seconds}; fsfreeze --unfreeze {0}; }}'",
-            disk.display()
-        ));
+        run_on_host(
+            &self.cluster,
+            &format!(
+                "setsid --wait sh -c 'fsfreeze --freeze {0} && {{ sleep {seconds}; fsfreeze --unfreeze {0}; }}'",
+                disk.display()
+            ),
+        );
     }
+}
 
-    fn shift_clock(&self, node: usize, seconds: i64) {
-        let path = self.cluster.host_directory().join(format!("bin/clock-offset.node{node}"));
-        // The file must not be truncated, because running programs map it.
-        let file = File::options().write(true).create(true).truncate(false).open(&path);
-        file.and_then(|mut file| file.write_all(&seconds.to_ne_bytes()))
-            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    }
+fn disk_path(cluster: &TestCluster, node: usize) -> PathBuf {
+    cluster.host_directory().join(format!("n{node}/disk"))
+}
 
-    fn disk_path(&self, node: usize) -> PathBuf {
-        self.cluster.host_directory().join(format!("n{node}/disk"))
-    }
-
-    /// Gives each node a file system in a file. `hack/down` unmounts and deletes it.
-    fn create_disks(&self) {
-        for node in 1..=NODES {
-            let (disk, image) = (self.disk_path(node), self.disk_path(node).with_extension("ext4"));
-            self.run_on_host(&format!(
+/// Gives each node a file system in a file. `hack/down` unmounts and deletes it.
+fn create_disks(cluster: &TestCluster) {
+    for node in 1..=NODES {
+        let (disk, image) = (disk_path(cluster, node), disk_path(cluster, node).with_extension("ext4"));
+        run_on_host(
+            cluster,
+            &format!(
                 "mkdir -p {disk} && truncate -s {DISK_SIZE} {image} && mkfs.ext4 -q {image} && \
                  mount -o loop {image} {disk}",
                 disk = disk.display(),
                 image = image.display()
-            ));
-        }
+            ),
+        );
     }
+}
 
-    fn install_clock_library(&self) {
-        let programs = self.cluster.host_directory().join("bin");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/clock_offset.c");
-        self.run_on_host(&format!(
-            "mkdir -p {0} && cc -shared -fPIC -O2 -Wall -Werror -o {0}/clock-offset.so {source}",
-            programs.display()
-        ));
-        for node in 1..=NODES {
-            self.shift_clock(node, 0);
-            let etc = self.disk_path(node).join("etc");
-            fs::create_dir_all(&etc).expect("the node's disk is mounted");
-            fs::write(etc.join("ld.so.preload"), "/usr/lib/bramble/clock-offset.so\n")
-                .expect("the node's disk is mounted");
-        }
-    }
-
-    fn run_on_host(&self, script: &str) {
-        let output = self.cluster.run_on_host(script);
-        assert_eq!(output.code, 0, "{script}\n{}{}", output.stdout, output.stderr);
-    }
+fn run_on_host(cluster: &TestCluster, script: &str) {
+    let output = cluster.run_on_host(script);
+    assert_eq!(output.code, 0, "{script}\n{}{}", output.stdout, output.stderr);
 }
 
 // The name `tests` would hide the crate of that name.

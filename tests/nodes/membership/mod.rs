@@ -4,6 +4,7 @@ mod cluster_upgrade;
 mod failover;
 mod joining;
 mod lifecycle;
+mod long_shutdown;
 mod object_writer;
 mod outage;
 mod prerequisites;
