@@ -232,7 +232,7 @@ def measure_crash_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     container restarts every five minutes, and covers whole periods. It can include the deletion of a downloaded layer, which
     happens once, 15 minutes after a pull.
 
-    The limit is 74 MB a day for node 2, and 30 MB for the other nodes. Most writes of a restart are metadata, which ext4 writes to
+    The limit is 74 MB a day for node 2, and 30 MB for other nodes. Most writes of a restart are metadata, which ext4 writes to
     its journal and then to its place. Files on tmpfs would avoid these writes, but a power cut would then lose the exit code and
     the log of the crash."""
     current, previous = run_both_versions(run_crash_loop, args)
@@ -247,12 +247,12 @@ def measure_logging(args: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def measure_cron_job(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """A CronJob prints a line on node 2 each minute, and keeps one finished Job. Four runs are measured, before any event expires.
+    """A CronJob prints a line on node 2 each minute, and keeps one finished Job. Four runs are measured, before events expire.
     The goal is a third of the writes of a33e4d3e. **All nodes miss this goal**, for two reasons:
 
     * Each voter stores about 20 changes for a run, and each change has the whole object. The previous release could not open
       a log with compressed entries.
-    * Node 2 commits the ext4 journal twice: to make the exit code and the log durable, and to delete the files of the earlier run."""
+    * Node 2 commits the ext4 journal twice: to make the exit code and the log durable, and to delete the earlier run's files."""
     current, previous = run_both_versions(run_cron_job, args)
     missed = [node for node, ratio in total_ratios(current, previous).items() if ratio > CRON_JOB_GOAL]
     return format_results(current, previous), [f"daily writes of node {node} with a CronJob" for node in missed]
