@@ -102,7 +102,7 @@ def list_missed_limit(results: Comparison, row: str, limit: float) -> list[str]:
 
 def measure_line(args: argparse.Namespace) -> tuple[str, list[str]]:
     """**The copy of one appended line.** Two modelled boards copy a volume with 200 small files and a log. Each round appends a
-    line, waits for the copy, syncs the receiver's card, and counts all writes to that card. The limit of the median is 100 KiB."""
+    line, waits for the copy, syncs the receiver's card, and counts all writes to that card. The median may be 100 KiB."""
     results, row = Comparison(peer=PREVIOUS), "written by the receiver for one line, KiB"
     for side, program in {BRAMBLE: args.bin, PREVIOUS: args.baseline}.items():
         with temporary_volume(program, "--board", args.board) as volume:
@@ -126,7 +126,7 @@ def measure_line(args: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def measure_database(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """**The copy of a busy database.** A file of 1.8 GB gets 100 changed pages before each copy, and two more each second. The two
+    """**The copy of a busy database.** A file of 1.8 GB gets 100 changed pages before each copy, and two more each second. Both
     nodes have 900 MB of memory and disks without delays, whose traffic is counted. The receiver may read a hundredth of the file.
     The sender reads the whole file, because ext4 does not record which blocks have changed."""
     results, row = Comparison(peer=PREVIOUS), "read by the receiver, MB"
