@@ -230,7 +230,8 @@ def measure_crash_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Node 2 has a crash loop, and nodes 1 and 3 run five silent applications each. An application is nginx with two probes, a
     ConfigMap, a Secret and a Service. A Service without endpoints gets a request every 10 s. The measurement begins when the
     container restarts every five minutes, and covers whole periods. It can include the deletion of a downloaded layer, which
-    happens once, 15 minutes after a pull.
+    happens once, 15 minutes after a pull. For a33e4d3e, it can also include the buffered first lines of the applications, so the
+    ratios of nodes 1 and 3 can be too low.
 
     The limit is 74 MB a day for node 2, and 30 MB for other nodes. Most writes of a restart are metadata, which ext4 writes to
     its journal and then to its place. Files on tmpfs would avoid these writes, but a power cut would then lose the exit code and
