@@ -105,7 +105,8 @@ class Guest:
         ssh = ["timeout", str(TIMEOUT), "ssh", "-n", *options.split(), "root@127.0.0.1", command]
         result = subprocess.run(ssh, cwd=self.directory, capture_output=True, text=True)
         if result.returncode:
-            raise GuestError(f"`{command}` ended with {result.returncode}: {(result.stderr or result.stdout)[-400:]}")
+            output = " ".join((result.stderr or result.stdout).split())
+            raise GuestError(f"`{command}` ended with {result.returncode}: {output[-400:]}")
         return result.stdout
 
     def has_ssh_server(self) -> bool:
