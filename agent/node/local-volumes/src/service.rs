@@ -36,7 +36,7 @@ pub use self::backups::BackedUpVolume;
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::copy_faults::CopyFault;
-use self::copy_pacing::{CopyDemands, CopyPacer};
+use self::copy_pacing::{CopyDemands, CopyPacer, may_postpone_copy};
 use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::inventory::list_volume_entries;
@@ -299,8 +299,13 @@ impl VolumeCopyService {
                     if purpose == CopyPurpose::Update { started_at.elapsed() } else { Duration::ZERO };
                 (delay, failures, purpose) = (pacer.record_copy(duration, interval), 0, CopyPurpose::Update);
                 let sustainable_interval = pacer.sustainable_interval();
-                if delay.saturating_sub(interval) > REPORTED_POSTPONEMENT {
-                    let fault = CopyFault::Postponed { sustainable_interval };
+                let postponement = delay.saturating_sub(interval);
+                let is_postponed = !postponement.is_zero() && may_postpone_copy(&self.client, &volume).await;
+                if !is_postponed {
+                    delay = interval;
+                }
+                if postponement > REPORTED_POSTPONEMENT {
+                    let fault = CopyFault::ShortInterval { sustainable_interval, is_postponed };
                     self.report_fault(&mut postponement_reporter, &volume, &fault);
                 } else if sustainable_interval.saturating_sub(interval) <= REPORTED_POSTPONEMENT {
                     postponement_reporter = None;
@@ -315,6 +320,7 @@ impl VolumeCopyService {
             // These attempts may have read the volume. A wait for a lost node does not use the card.
             if purpose == CopyPurpose::Update
                 && matches!(error, LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Refused(_)))
+                && may_postpone_copy(&self.client, &volume).await
             {
                 delay = pacer.record_copy(started_at.elapsed(), delay).min(MAX_RETRY_DELAY);
             }

@@ -30,8 +30,9 @@ pub(super) enum CopyFault<'a> {
     Failed(&'a LocalVolumeError),
     Overdue,
     /// The copies would take too much of the card's time at the claim's interval.
-    Postponed {
+    ShortInterval {
         sustainable_interval: Duration,
+        is_postponed: bool,
     },
     Damaged,
     /// The node cannot tell whether its directory has the newest data.
@@ -46,7 +47,7 @@ impl CopyFault<'_> {
             Self::NoNode | Self::Unconfirmed(_) => MIN_FAULT_DELAY,
             Self::Failed(_) => interval.clamp(MIN_FAULT_DELAY, MAX_FAULT_DELAY),
             Self::Overdue => interval.max(MIN_OVERDUE_DELAY),
-            Self::Postponed { .. } | Self::Damaged => Duration::ZERO,
+            Self::ShortInterval { .. } | Self::Damaged => Duration::ZERO,
         }
     }
 
@@ -93,12 +94,18 @@ impl CopyFault<'_> {
                     "To copy less often, raise the claim's annotation bramble.io/copy-interval",
                 ),
             ),
-            Self::Postponed { sustainable_interval } => (
+            Self::ShortInterval { sustainable_interval, is_postponed } => (
                 ProblemKind::CopyOverdue,
-                format!(
-                    "The volume {claim} is copied less often than its interval asks, because copies may take only a tenth of \
-                     the time of {own_node}. {risk} A copy that is older than three intervals is not recovered automatically."
-                ),
+                match is_postponed {
+                    true => format!(
+                        "The volume {claim} is copied less often than its interval asks, because copies may take only a \
+                         tenth of the time of {own_node}. {risk}"
+                    ),
+                    false => format!(
+                        "The copies of the volume {claim} take more than a tenth of the time of {own_node}. They are not \
+                         postponed, because an automatic recovery needs a recent copy."
+                    ),
+                },
                 list_volumes("See the age of the copy")
                     .correct_object(
                         format!(
@@ -129,8 +136,8 @@ impl CopyFault<'_> {
             _ => String::new(),
         };
         let fault = ObjectFault::new(kind, CLAIM_KIND, namespace, name);
-        // Postponed copies succeed, and an update that waited for them to become faster would never start.
-        let fault = if matches!(self, Self::Postponed { .. }) {
+        // These copies succeed, and an update that waited for them to become faster would never start.
+        let fault = if matches!(self, Self::ShortInterval { .. }) {
             fault.with_update_impact(UpdateImpact::Harmless)
         } else {
             fault.blocking_updates()
@@ -232,7 +239,8 @@ mod tests {
     #[test]
     fn postponed_copies_name_an_interval_that_can_be_kept() {
         let volume = LocalVolume { claim: "home/db".to_owned(), ..LocalVolume::default() };
-        let fault = CopyFault::Postponed { sustainable_interval: Duration::from_secs(901) };
+        let fault =
+            CopyFault::ShortInterval { sustainable_interval: Duration::from_secs(901), is_postponed: true };
         assert!(fault.describe(&volume).unwrap().remedy().to_string().contains("copy-interval to 16m"));
     }
 

@@ -6,7 +6,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use api_client::{ApiClient, ResourceApi};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use parking_lot::Mutex;
+use volume_rules::{LocalVolume, RECOVER_AFTER_ANNOTATION};
 
 const NODE_SHARE: f64 = 0.1;
 /// A volume may owe this much waiting time, so that a few slow copies delay nothing.
@@ -14,6 +17,15 @@ const MAX_OWED_WAIT: Duration = Duration::from_secs(600);
 const REMEMBERED_COPIES: usize = 16;
 /// Unless most copies take longer, a copy counts at most this long, which postpones the next copy by about an hour.
 const MAX_UNUSUAL_COST: Duration = Duration::from_secs(360);
+
+/// An automatic recovery refuses an old copy, so the interval is kept if the claim asks for such a recovery or cannot be read.
+pub(super) async fn may_postpone_copy(client: &ApiClient, volume: &LocalVolume) -> bool {
+    let Some((namespace, name)) = volume.claim.split_once('/') else { return true };
+    let claim = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), namespace).get(name).await;
+    claim.is_ok_and(|claim| {
+        !claim.metadata.annotations.unwrap_or_default().contains_key(RECOVER_AFTER_ANNOTATION)
+    })
+}
 
 /// The share of the time that each volume of the node would need to keep its interval.
 #[derive(Default)]
@@ -79,6 +91,9 @@ impl<'a> CopyPacer<'a> {
 
 #[cfg(test)]
 mod tests {
+    use api_client::testing::FakeApiServer;
+    use serde_json::json;
+
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -101,6 +116,20 @@ mod tests {
         assert!((0..50).all(|_| pacer.record_copy(duration, interval) == interval));
         drop((small, large));
         assert_eq!(pacer.sustainable_interval(), 10 * duration);
+    }
+
+    #[tokio::test]
+    async fn copies_for_an_automatic_recovery_are_not_postponed() {
+        let (server, path) = (FakeApiServer::new(), "/api/v1/namespaces/home/persistentvolumeclaims/db");
+        let volume = LocalVolume { claim: "home/db".to_owned(), ..LocalVolume::default() };
+        assert!(!may_postpone_copy(&server.client(), &volume).await);
+        for (annotations, expected) in [(json!({}), true), (json!({RECOVER_AFTER_ANNOTATION: "5m"}), false)] {
+            server.put(
+                path,
+                json!({"metadata": {"name": "db", "namespace": "home", "annotations": annotations}}),
+            );
+            assert_eq!(may_postpone_copy(&server.client(), &volume).await, expected);
+        }
     }
 
     #[test]
