@@ -15,6 +15,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::ForkResult;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +24,11 @@ use crate::helper::control_socket::{self, ControlSocket, HelperReport};
 
 /// A spawner that has not forked after this time is replaced.
 const FORK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tells a new shim that the agent watches it. A shim that the agent has given up must not overwrite the `state.json`
+/// of its replacement.
+#[derive(Deserialize, Serialize)]
+struct ShimAccepted;
 
 /// Starts shims. The spawner's process runs only while one of its shims runs.
 pub(crate) struct ShimSpawner {
@@ -55,7 +61,6 @@ impl ShimSpawner {
         let attempt = || async { self.ensure_process().await?.request_shim(container_dir, log).await };
         match attempt().await {
             Ok(shim) => Ok(shim),
-            // A late shim of the first attempt finds its control socket closed, and exits without a container.
             Err(error) => {
                 tracing::warn!(dir = %container_dir.display(), %error, "retrying start of shim");
                 attempt().await
@@ -97,6 +102,7 @@ impl SpawnerProcess {
             Ok(Ok(Some((HelperReport::Forked, mut fds)))) => {
                 // The kernel drops the descriptor if the agent has too many open files.
                 let pidfd = fds.pop().ok_or(rustix::io::Errno::MFILE)?;
+                control.send(&ShimAccepted, &[]).await?;
                 return Ok(SpawnedShim { control, pidfd, spawner: self });
             }
             Ok(Ok(Some((HelperReport::Failed(reason), _)))) => return Err(io::Error::other(reason)),
@@ -110,7 +116,7 @@ impl SpawnerProcess {
 }
 
 /// Serves the agent's requests on standard input. Returns in each new shim, with the container's directory and with
-/// the shim's control socket as standard input. In the spawner, returns `None` after the agent has closed the socket.
+/// the shim's control socket as standard input. Returns `None` in a process whose socket the agent has closed.
 #[allow(unsafe_code)]
 pub(crate) fn fork_shims() -> io::Result<Option<PathBuf>> {
     // Signals from the agent's terminal must not reach a new shim.
@@ -131,7 +137,8 @@ pub(crate) fn fork_shims() -> io::Result<Option<PathBuf>> {
                 // A PID could belong to another process by the time the agent reads the message.
                 let pidfd = pidfd_open(getpid(), PidfdFlags::empty())?;
                 control_socket::send_message(control.as_fd(), &HelperReport::Forked, &[pidfd.as_fd()])?;
-                return Ok(Some(container_dir));
+                let acceptance = control_socket::receive_message::<ShimAccepted>(control.as_fd())?;
+                return Ok(acceptance.map(|_| container_dir));
             }
             Err(error) => {
                 let report = HelperReport::Failed(format!("fork the shim: {error}"));
