@@ -21,10 +21,11 @@ use cluster::pki::CLUSTER_LOCAL_NAME;
 use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
-use crate::commands::{
-    addons, addresses, backup, certificates, check, completion, data_disk, disable_node, first_boot,
-    hardware, healthy, image, info, install, notify, services, support_bundle, uninstall, upgrade, volume,
+use crate::commands::cluster::{
+    addons, addresses, certificates, disable_node, healthy, image, info, notify, services, upgrade, volume,
 };
+use crate::commands::machine::{check, data_disk, first_boot, hardware, support_bundle};
+use crate::commands::{backup, completion, install, uninstall};
 use crate::node_host::NodeHost;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::{self, CollectedOutput, print_json};

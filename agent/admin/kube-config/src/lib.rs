@@ -26,4 +26,4 @@ mod status_page;
 
 pub use command::{ControlPlaneFunctions, main};
 pub use commands::backup::BackupVerifier;
-pub use commands::check::ManifestChecker;
+pub use commands::machine::check::ManifestChecker;

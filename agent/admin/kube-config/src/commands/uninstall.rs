@@ -11,7 +11,7 @@ use agent_socket::command_as_root;
 use anyhow::{Context, Result, bail};
 
 use crate::agent_request::request_agent_info;
-use crate::commands::disable_node;
+use crate::commands::cluster::disable_node;
 use crate::host::agent_settings::AgentSettings;
 use crate::host::systemd_service;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
