@@ -28,7 +28,7 @@ pub(crate) async fn run(
 }
 
 /// Returns `None` if the node is known to be in no cluster.
-pub(super) fn describe_loss(info: Option<&AgentInfo>) -> Option<&'static str> {
+pub(crate) fn describe_loss(info: Option<&AgentInfo>) -> Option<&'static str> {
     match info {
         Some(info) if info.is_last_node => Some(
             "This is the last node, so the cluster ends: all applications stop and lose their logs and emptyDir volumes. \
