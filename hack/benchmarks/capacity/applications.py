@@ -20,7 +20,7 @@ START_TIMEOUT = 300
 FIRST_NODE_PORT = 20000
 MOUNT_POINT = "/run/applications"
 POSTGRES_PROGRAMS = "/usr/lib/postgresql/17/bin"
-NOBODY = 65534
+POSTGRES_UID = 65534
 
 
 class ApplicationKind(NamedTuple):
@@ -112,7 +112,7 @@ class Application:
             self.kind.command.split(),
             {"data": {"hostPath": {"path": f"{MOUNT_POINT}/data/{self.number}"}}},
             ports=[{"containerPort": 8000, "hostPort": FIRST_NODE_PORT + self.number}],
-            securityContext={"runAsUser": NOBODY if self.kind == POSTGRES else 0},
+            securityContext={"runAsUser": POSTGRES_UID if self.kind == POSTGRES else 0},
         )
 
     def query_page(self, first: int) -> int:

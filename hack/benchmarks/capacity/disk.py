@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.capacity import applications
-from benchmarks.capacity.applications import NOBODY, PAGE_LENGTH, POSTGRES_PROGRAMS, RECORD_COUNT
+from benchmarks.capacity.applications import PAGE_LENGTH, POSTGRES_PROGRAMS, POSTGRES_UID, RECORD_COUNT
 from benchmarks.harness.lab import REPO, run_command
 
 sys.path.append(str(REPO / "tests/images"))
@@ -70,7 +70,7 @@ def create_data(root: Path, records: list[dict[str, str]]) -> None:
     for number, page in enumerate(pages):
         (root / f"tmp/site/{number}").write_text(page)
     (root / "tmp/records").write_text("".join(f"{json.dumps(record)}\n" for record in records))
-    chroot = ["env", "LC_ALL=C", "chroot", f"--userspec={NOBODY}:{NOBODY}", str(root)]
+    chroot = ["env", "LC_ALL=C", "chroot", f"--userspec={POSTGRES_UID}:{POSTGRES_UID}", str(root)]
     run_command(*chroot, f"{POSTGRES_PROGRAMS}/initdb", "--no-sync", "-U", "postgres", "-E", "UTF8", "/tmp/database")
     server = [f"{POSTGRES_PROGRAMS}/postgres", "--single", "-F", "-D", "/tmp/database", "--exit_on_error=on", "postgres"]
     subprocess.run([*chroot, *server], input=CREATE_DATABASE, text=True, stdout=subprocess.DEVNULL, check=True)
