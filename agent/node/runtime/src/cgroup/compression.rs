@@ -88,19 +88,23 @@ impl AnonymousMemory {
     }
 
     fn reclaim_step(&self) -> io::Result<()> {
-        let reclaim = || {
-            let file = self.dir.join("memory.reclaim");
-            // Cached files stay if possible, because a card is slow. Linux before 6.11 refuses this option.
-            match fs::write(&file, format!("{STEP_BYTES} swappiness=200")) {
-                Err(e) if e.kind() == io::ErrorKind::InvalidInput => fs::write(&file, STEP_BYTES.to_string()),
-                result => result,
-            }
-        };
-        let Some(limit) = self.limit_bytes else { return reclaim() };
-        let swap_limit_file = self.dir.join("memory.swap.max");
-        fs::write(&swap_limit_file, limit.to_string())?;
-        let result = reclaim();
-        fs::write(&swap_limit_file, "0").and(result)
+        let file = self.dir.join("memory.reclaim");
+        // Cached files stay if possible, because a card is slow. Linux before 6.11 refuses this option.
+        match fs::write(&file, format!("{STEP_BYTES} swappiness=200")) {
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => fs::write(&file, STEP_BYTES.to_string()),
+            result => result,
+        }
+    }
+
+    fn allow_swap(&self) -> io::Result<()> {
+        let limit = self.limit_bytes.map_or_else(|| "max".to_owned(), |bytes| bytes.to_string());
+        fs::write(self.dir.join("memory.swap.max"), limit)
+    }
+
+    /// Pages that are already compressed stay compressed.
+    fn forbid_swap(&self) {
+        // An error means that the container has ended.
+        let _ = fs::write(self.dir.join("memory.swap.max"), "0");
     }
 }
 
@@ -174,13 +178,17 @@ impl MemoryCompressor {
 
     /// Returns false if the kernel found no pages, or if the pages shrank by less than a fifth.
     fn compress_step(&self, container: &AnonymousMemory) -> bool {
-        let (Some(before), Ok(()), Some(after)) =
-            (self.zram.read_usage(), container.reclaim_step(), self.zram.read_usage())
-        else {
-            return false;
-        };
-        let original_bytes = after.original_bytes.saturating_sub(before.original_bytes);
-        after.compressed_bytes.saturating_sub(before.compressed_bytes) <= original_bytes / 5 * 4
+        let before = self.zram.read_usage();
+        let result = container.allow_swap().and_then(|()| container.reclaim_step());
+        let has_shrunk = before.zip(self.zram.read_usage()).is_some_and(|(before, after)| {
+            let original_bytes = after.original_bytes.saturating_sub(before.original_bytes);
+            after.compressed_bytes.saturating_sub(before.compressed_bytes) <= original_bytes / 5 * 4
+        });
+        // If the kernel swapped incompressible pages, each program that needs memory would wait for work that frees nothing.
+        if container.limit_bytes.is_some() || !has_shrunk {
+            container.forbid_swap();
+        }
+        result.is_ok() && has_shrunk
     }
 
     /// Kills each container that exceeds its memory limit together with its compressed pages.
@@ -191,8 +199,8 @@ impl MemoryCompressor {
         let _lock = COMPRESSION_LOCK.lock();
         for container in self.read_swappable_containers().filter(|container| container.swapped_bytes > 0) {
             let Some(limit) = container.limit_bytes else { continue };
-            // An agent that was killed during a step has left the swap open. An error means that the container has ended.
-            let _ = fs::write(container.dir.join("memory.swap.max"), "0");
+            // An agent that was killed during a step has left the swap open.
+            container.forbid_swap();
             // The kernel updates its statistics in batches, so they can be slightly too high.
             if container.total_bytes() > limit + STEP_BYTES {
                 let cgroup = container.dir.display();
@@ -342,6 +350,22 @@ mod tests {
         assert_eq!(compress(CompressionScope::IdleContainers), [false, true, false]);
         assert_eq!(compress(CompressionScope::AllPages), [false, true, true]);
         assert_eq!(read_number(&machine.container_file("burstable/pod2", "memory.swap.max")), Some(0));
+    }
+
+    #[test]
+    fn container_without_a_limit_keeps_swap_only_after_a_step_with_a_gain() {
+        let (machine, pod) = (FakeMachine::new(), "burstable/pod1");
+        machine.add_pod(pod, 0, 0);
+        fs::write(machine.container_file(pod, "memory.max"), "max").unwrap();
+        let compressor = machine.detect().unwrap();
+        for (statistics, swap_limit) in [("unreadable", "0"), ("4000 950 1000", "max")] {
+            machine.write("sys/block/zram0/mm_stat", statistics);
+            compressor.compress(STEP_BYTES, CompressionScope::AllPages);
+            assert_eq!(
+                fs::read_to_string(machine.container_file(pod, "memory.swap.max")).unwrap(),
+                swap_limit
+            );
+        }
     }
 
     #[test]

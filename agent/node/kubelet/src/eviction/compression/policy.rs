@@ -10,8 +10,6 @@ use runtime::{CompressionScope, PagingCounters};
 const MIB: u64 = 1 << 20;
 /// How long an eviction waits for compression.
 const MAX_SHORTAGE_TIME: Duration = Duration::from_secs(20);
-/// Applies while the machine has less than half of the threshold, because the kernel then drops the code of programs.
-const MAX_CRITICAL_TIME: Duration = Duration::from_secs(5);
 /// A single round can fail because it meets a few incompressible pages.
 const MAX_FAILED_ROUNDS: u32 = 3;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
@@ -21,8 +19,6 @@ const STALL_WINDOW: Duration = Duration::from_secs(10);
 /// The defaults of systemd-oomd: 60 % of the time for 30 seconds.
 const THRASHING_STALL_SHARE: f64 = 0.6;
 const THRASHING_WINDOWS: u32 = 3;
-/// From this share of lost time, more memory is compressed to make room for cached files.
-const NOTICEABLE_STALL_SHARE: f64 = 0.1;
 /// Even a slow card delivers more. Stalls with less paging have another cause, such as a paused virtual machine.
 const MIN_THRASHING_BYTES_PER_SECOND: u64 = MIB;
 
@@ -42,14 +38,14 @@ impl MemoryLevel {
         self.available_to_pods.min(self.available_on_machine)
     }
 
-    /// Compression keeps this much available above the threshold, so that a starting program does not wait.
-    fn headroom(self) -> u64 {
-        (self.capacity / 20).min(100 * MIB)
+    /// Compression keeps this much available, for cached code and for a program that starts.
+    fn target(self) -> u64 {
+        self.threshold + (self.capacity / 10).min(200 * MIB)
     }
 
     /// While memory is not scarce, nothing is compressed, and stalls cause no eviction.
     pub(super) fn is_scarce(self) -> bool {
-        self.available() < self.threshold + 2 * self.headroom()
+        self.available() < self.target()
     }
 }
 
@@ -65,12 +61,9 @@ pub(crate) enum MemoryVerdict {
 #[derive(Default)]
 pub(super) struct CompressionPolicy {
     shortage_since: Option<Duration>,
-    critical_since: Option<Duration>,
     failed_rounds: u32,
     paused_until: Duration,
     window: StallWindow,
-    /// The part of the last window that was lost to paging.
-    stall_share: f64,
     thrashing_windows: u32,
 }
 
@@ -85,9 +78,7 @@ struct StallWindow {
 impl CompressionPolicy {
     /// Returns how many bytes to compress now, and from which containers.
     pub(super) fn plan_round(&self, now: Duration, level: MemoryLevel) -> Option<(u64, CompressionScope)> {
-        let headrooms = if self.stall_share < NOTICEABLE_STALL_SHARE { 1 } else { 2 };
-        let missing = (level.threshold + headrooms * level.headroom()).checked_sub(level.available())?;
-        let bytes = missing.max(8 * MIB);
+        let bytes = level.target().checked_sub(level.available())?.max(8 * MIB);
         let is_due = now >= self.paused_until;
         if level.available() < level.threshold {
             (is_due || self.failed_rounds < MAX_FAILED_ROUNDS)
@@ -112,8 +103,7 @@ impl CompressionPolicy {
 
     /// Evaluates the stalls since the last call.
     pub(super) fn start_window(&mut self, now: Duration, counters: BTreeMap<PathBuf, PagingCounters>) {
-        self.stall_share = self.window.measure_stall_share(now, &counters);
-        let is_thrashing = self.stall_share >= THRASHING_STALL_SHARE;
+        let is_thrashing = self.window.measure_stall_share(now, &counters) >= THRASHING_STALL_SHARE;
         self.thrashing_windows = if is_thrashing { self.thrashing_windows + 1 } else { 0 };
         self.window = StallWindow { start: now, counters_at_start: counters, ..StallWindow::default() };
     }
@@ -121,9 +111,9 @@ impl CompressionPolicy {
     /// Returns `Thrashing` only once for each period of stalls, so that the other pods can recover after an eviction.
     pub(super) fn judge(&mut self, now: Duration, level: MemoryLevel) -> MemoryVerdict {
         let is_short = level.available_to_pods < level.threshold;
-        let is_critical = is_short && level.available_on_machine < level.threshold / 2;
+        // Below this level, the kernel drops the code of running programs, so every further second stalls all pods.
+        let is_critical = level.available_on_machine < level.threshold / 2;
         self.shortage_since = is_short.then_some(self.shortage_since.unwrap_or(now));
-        self.critical_since = is_critical.then_some(self.critical_since.unwrap_or(now));
         if level.available() >= level.threshold {
             self.failed_rounds = 0;
         }
@@ -132,7 +122,7 @@ impl CompressionPolicy {
             return MemoryVerdict::Thrashing;
         }
         let can_wait = self.shortage_since.is_some_and(|since| now < since + MAX_SHORTAGE_TIME)
-            && self.critical_since.is_none_or(|since| now < since + MAX_CRITICAL_TIME)
+            && !is_critical
             && self.failed_rounds < MAX_FAILED_ROUNDS;
         if can_wait { MemoryVerdict::DeferEviction } else { MemoryVerdict::ApplyThresholds }
     }
