@@ -132,9 +132,9 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
 
     // The old master was only switched off. It has a majority of its own, but joins the cluster of node 2.
     cluster.run_node_actions(1, "--start");
+    cluster.wait_for_success(1, "kubectl get configmap from-node2");
     cluster.wait_for_leader_named(1, "node2");
     cluster.wait_for_ready_nodes(2, 2);
-    cluster.api::<ConfigMap>().get("from-node2");
 
     // The next takeover does not return to the state that node 1 has abandoned. It also keeps the last write,
     // which is the marker of the wait, although a power cut has made node 1 forget that this write was committed.
