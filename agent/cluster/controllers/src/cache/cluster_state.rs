@@ -156,8 +156,9 @@ macro_rules! define_cluster_state {
             node_monitor_grace: Duration,
             /// The latest time at which a Node can have been deleted: that of the last deletion, or of the last list.
             pub(crate) last_node_deletion: Option<Instant>,
-            /// When each event was last seen to change, by uid.
-            pub(crate) events_last_seen: HashMap<String, Instant>,
+            /// When each event was last seen to change, by uid. A hash table would double its size after hours,
+            /// because expired events leave tombstones.
+            pub(crate) events_last_seen: BTreeMap<String, Instant>,
             /// For each Secret that still needs a service account token, the name of the service account, by
             /// the Secret's uid. Secrets themselves are not cached.
             pub(crate) missing_tokens: HashMap<String, String>,

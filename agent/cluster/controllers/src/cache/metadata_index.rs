@@ -85,8 +85,9 @@ pub(crate) struct MetadataIndex {
     /// The uids of owners, each with the uid of a dependent.
     dependents: BTreeSet<(Box<str>, Box<str>)>,
     delete_accepted: HashSet<String>,
-    deleted_uids: HashSet<String>,
-    deleted_uids_order: VecDeque<String>,
+    /// A hash table would double its size after hours, because removed uids leave tombstones.
+    deleted_uids: BTreeSet<Arc<str>>,
+    deleted_uids_order: VecDeque<Arc<str>>,
 }
 
 impl MetadataIndex {
@@ -97,7 +98,7 @@ impl MetadataIndex {
         meta: &ObjectMeta,
     ) -> Result<Option<Arc<MetadataEntry>>, OutdatedVersion> {
         let entry = metadata_entry(kind, meta).ok_or(OutdatedVersion)?;
-        if self.deleted_uids.contains(&entry.uid)
+        if self.deleted_uids.contains(entry.uid.as_str())
             || (self.delete_accepted.contains(&entry.uid) && !entry.deleting)
         {
             return Err(OutdatedVersion);
@@ -190,14 +191,17 @@ impl MetadataIndex {
 
     fn remember_deleted(&mut self, uid: &str) {
         self.delete_accepted.remove(uid);
-        if self.deleted_uids.insert(uid.to_owned()) {
-            self.deleted_uids_order.push_back(uid.to_owned());
+        let uid: Arc<str> = Arc::from(uid);
+        if !self.deleted_uids.insert(Arc::clone(&uid)) {
+            return;
         }
-        while self.deleted_uids_order.len() > MAX_DELETED_UIDS {
-            if let Some(oldest) = self.deleted_uids_order.pop_front() {
-                self.deleted_uids.remove(&oldest);
-            }
+        // The oldest uid is removed first, because one more element would double the capacity of the queue.
+        if self.deleted_uids_order.len() >= MAX_DELETED_UIDS
+            && let Some(oldest) = self.deleted_uids_order.pop_front()
+        {
+            self.deleted_uids.remove(&oldest);
         }
+        self.deleted_uids_order.push_back(uid);
     }
 
     fn remove(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
@@ -236,4 +240,19 @@ fn metadata_entry(kind: KindId, meta: &ObjectMeta) -> Option<MetadataEntry> {
 /// Parses a resource version. One that is not a number counts as older than all others.
 pub(crate) fn parse_resource_version(resource_version: &str) -> u64 {
     resource_version.parse().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_uids_stay_within_their_limit() {
+        let mut index = MetadataIndex::default();
+        for number in (0..=MAX_DELETED_UIDS).chain([MAX_DELETED_UIDS]) {
+            index.remember_deleted(&number.to_string());
+        }
+        assert_eq!(["0", "1"].map(|uid| index.deleted_uids.contains(uid)), [false, true]);
+        assert!(index.deleted_uids_order.capacity() < 2 * MAX_DELETED_UIDS);
+    }
 }
