@@ -111,5 +111,5 @@ def measure_development_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
             # A later part can fail.
             print(lines[-1], file=sys.stderr, flush=True)
             if value > target:
-                missed.append(name)
+                missed.append(f'The step "{name}" takes {value:.1f} {unit}; the goal is {target} {unit}.')
     return "\n".join(lines), missed

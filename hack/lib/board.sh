@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Limits the nodes of the lab to the speed of a board, for hack/up --board. hack/lib/lab.sh sources this file.
-# "The model of a Pi 3" in docs/reference/benchmarks.md has the sources of the values.
+# "The model of a Pi 3" in docs/internals/measurements.md has the sources of the values.
 
 export BOARD_MEMORY=900M BOARD_DISK_SIZE=8G
 BOARD_NETWORK_RATE=100mbit

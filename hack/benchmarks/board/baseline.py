@@ -13,7 +13,7 @@ from benchmarks.board.control_planes import record_step
 from benchmarks.cluster import process_usage
 from benchmarks.harness import lab
 from benchmarks.harness.programs import load_generator
-from benchmarks.harness.report import BRAMBLE, Comparison
+from benchmarks.harness.report import BRAMBLE, Comparison, join_names
 from benchmarks.harness.rounds import alternate_order
 
 PREVIOUS = "previous release"
@@ -109,4 +109,5 @@ def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     origin = "was given with `--baseline`" if args.baseline else f"is commit {Path(previous).parents[1].name[:8]}"
     judged_rows = [row for row in results.rows if row in (IDLE_HEAP_ROW, power_cut.ROW) or row.endswith(("1/s", ", ms"))]
     table = f"{results.format_table()}\n\nThe previous release {origin}."
-    return table, [row for row in judged_rows if has_fallen_behind(results, row)]
+    missed = [f'"{row}"' for row in judged_rows if has_fallen_behind(results, row)]
+    return table, [f"Bramble does not match the previous release in {join_names(missed)}."] if missed else []

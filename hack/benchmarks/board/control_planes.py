@@ -134,7 +134,6 @@ def record_step(results: Comparison, row: str, side: str, step: Callable[[], flo
         value = step()
     except STEP_ERRORS as error:
         results.add_failure(row, side, str(error))
-        print(f"{row}: {side} failed: {error}", file=sys.stderr, flush=True)
     else:
         results.add(row, side, value)
         print(f"{row}: {side} {value:.2f}", file=sys.stderr, flush=True)

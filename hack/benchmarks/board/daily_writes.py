@@ -36,7 +36,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
             table, missed = PARTS[name](args)
         except (SystemExit, *STEP_ERRORS) as error:
             # The other loads take many minutes, so their results are kept.
-            table, missed = f"The measurement failed: {error}", [f"measurement of {name}"]
+            print(f"{name} failed: {error}", file=sys.stderr, flush=True)
+            table, missed = "This load has no result.", [f"The measurement of the load `{name}` failed."]
         print(f"{name}:\n{table}", file=sys.stderr, flush=True)
         sections.append(f"### The load `{name}`\n\n{inspect.getdoc(PARTS[name])}\n\n{table}")
         failed_checks += missed

@@ -114,7 +114,7 @@ class PeerRuntimes:
 
 def measure_shims(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Each runtime runs 30 idle containers with log files. PSS divides each shared page among its processes. Bramble's figures
-    include the [shim spawner](../internals/pods.md#shim-spawner). No figure includes the code of a program, Bramble's agent or
+    include the [shim spawner](pods.md#shim-spawner). No figure includes the code of a program, Bramble's agent or
     containerd's daemon. Under Kubernetes, containerd needs one shim for each pod, not for each container.
     The limit for Bramble's first two rows is 600 KiB."""
     previous = args.baseline or lab.run_command("hack/old-agent", "--release").strip()

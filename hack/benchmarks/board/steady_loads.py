@@ -230,30 +230,34 @@ def measure_crash_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Node 2 has a crash loop, and nodes 1 and 3 run five silent applications each. An application is nginx with two probes, a
     ConfigMap, a Secret and a Service. A Service without endpoints gets a request every 10 s. The measurement begins when the
     container restarts every five minutes, and covers whole periods. It can include the deletion of a downloaded layer, which
-    happens once, 15 minutes after a pull. For a33e4d3e, it can also include the buffered first lines of the applications, so the
-    ratios of nodes 1 and 3 can be too low.
+    happens once, 15 minutes after a pull. For the previous release, it can also include the buffered first lines of the
+    applications, so the ratios of nodes 1 and 3 can be too low.
 
     The limit is 74 MB a day for node 2, and 30 MB for other nodes. Most writes of a restart are metadata, which ext4 writes to
     its journal and then to its place. Files on tmpfs would avoid these writes, but a power cut would then lose the exit code and
     the log of the crash."""
     current, previous = run_both_versions(run_crash_loop, args)
     missed = [node for node, limit in CRASH_LOOP_LIMITS.items() if current[node][TOTAL_ROW] > limit]
-    return format_results(current, previous), [f"daily writes of node {node} during a crash loop" for node in missed]
+    return format_results(current, previous), [
+        f"During a crash loop, node {node} writes more than its limit of {CRASH_LOOP_LIMITS[node] / 1e6:.0f} MB a day."
+        for node in missed
+    ]
 
 
 def measure_logging(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Nodes 1 and 3 run five applications each, which log a line every 10 s for three minutes. This load has no limit. The commit
-    a33e4d3e writes less because it buffers logs, which [disturbs their readers](../internals/pods.md#logs)."""
+    """Nodes 1 and 3 run five applications each, which log a line every 10 s for three minutes. This load has no limit. The
+    previous release writes less because it buffers logs, which [disturbs their readers](pods.md#logs)."""
     return format_results(*run_both_versions(run_logging, args)), []
 
 
 def measure_cron_job(args: argparse.Namespace) -> tuple[str, list[str]]:
     """A CronJob prints a line on node 2 each minute, and keeps one finished Job. Four runs are measured, before events expire.
-    The goal is a third of the writes of a33e4d3e. **All nodes miss this goal**, for two reasons:
+    The goal is a third of the previous release's writes. **All nodes miss this goal**, for two reasons:
 
     * Each voter stores about 20 changes for a run, and each change has the whole object. The previous release could not open
       a log with compressed entries.
     * Node 2 commits the ext4 journal twice: to make the exit code and the log durable, and to delete the earlier run's files."""
     current, previous = run_both_versions(run_cron_job, args)
     missed = [node for node, ratio in total_ratios(current, previous).items() if ratio > CRON_JOB_GOAL]
-    return format_results(current, previous), [f"daily writes of node {node} with a CronJob" for node in missed]
+    sentence = f"With a CronJob, {len(missed)} of {len(NODES)} nodes write more than a third of what the previous release writes."
+    return format_results(current, previous), [sentence] if missed else []

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -43,8 +44,14 @@ def measure_card(side: str, size: str, card: Path, disk: Path) -> NodeResults:
                 with suppress(GuestError), log.open("a") as file:
                     file.write(guest.run("journalctl -u bramble"))
     except node.REQUEST_ERRORS as error:
-        results.failures.append(f"the measurement ended early, see {log.relative_to(REPO)}: {error}")
-    results.failures.extend(f"{row}: above {limit}" for row, limit in LIMITS.items() if results.values.get(row, 0) > limit)
+        results.failures.append(f"the measurement ended early: {error}")
+    for index, failure in enumerate(results.failures):
+        print(f"{side}, {size}: {failure}; see {log.relative_to(REPO)}", file=sys.stderr, flush=True)
+        # The manual names the step that failed, without the text of the error.
+        results.failures[index] = re.sub(r"(failed|ended early): .*", r"\1", failure, flags=re.S)
+    results.failures.extend(
+        f'"{row}" is above its limit of {limit}' for row, limit in LIMITS.items() if results.values.get(row, 0) > limit
+    )
     return results
 
 
@@ -56,7 +63,7 @@ def format_results(size: str, ours: NodeResults, theirs: NodeResults) -> str:
         cells = ("" if value is None else str(value) if isinstance(value, int) else format_number(value) for value in values)
         lines.append(f"| {row} | {' | '.join(cells)} |")
     if theirs.failures:
-        lines += ["", f"Failures of the previous release: {'; '.join(theirs.failures)}."]
+        lines += ["", f"With the previous release, {'; '.join(theirs.failures)}."]
     return "\n".join(lines)
 
 
@@ -94,7 +101,11 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
     for size in MEBIBYTES:
         ours, theirs = runs[size, BRAMBLE].result(), runs[size, PREVIOUS].result()
         tables.append(format_results(size, ours, theirs))
-        missed += [f"{size}: {failure}" for failure in ours.failures]
-        if ours.values.get(node.APPLICATIONS, 0) < MIN_APPLICATION_RATIO * theirs.values.get(node.APPLICATIONS, float("inf")):
-            missed.append(f"{size}: {MIN_APPLICATION_RATIO} times the applications of the previous release")
+        missed += [f"With {size}, {failure}." for failure in ours.failures]
+        if node.APPLICATIONS not in ours.values or node.APPLICATIONS not in theirs.values:
+            missed.append(f"With {size}, the comparison with the previous release has no result.")
+        elif ours.values[node.APPLICATIONS] < MIN_APPLICATION_RATIO * theirs.values[node.APPLICATIONS]:
+            missed.append(
+                f"With {size}, Bramble runs fewer than {MIN_APPLICATION_RATIO} times the previous release's applications."
+            )
     return "\n\n".join([*tables, f"The previous release is commit {commit[:8]}."]), missed

@@ -1,4 +1,4 @@
-"""Formats results as tables, and writes them to docs/reference/benchmarks.md and README.md."""
+"""Formats results as tables, and writes them to docs/internals/measurements.md."""
 
 import argparse
 import inspect
@@ -6,6 +6,7 @@ import os
 import platform
 import re
 import statistics
+import sys
 from pathlib import Path
 
 from benchmarks.harness.lab import REPO, first_match, run_command
@@ -16,9 +17,11 @@ Results = dict[str, list[float]]
 DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3", "files": 1_000_000}
 # The sides of a comparison.
 BRAMBLE, UPSTREAM = "Bramble", "upstream"
-RESULTS_PAGE = REPO / "docs/reference/benchmarks.md"
+RESULTS_PAGE = REPO / "docs/internals/measurements.md"
 # The commit and the machine follow these words, at the top of the page and in a section.
 COMMON_ORIGIN, MEASURED = "Unless a section says otherwise, its results were measured", "measured these results"
+# Begins the last paragraph of a section whose benchmark missed a goal.
+MISSED_GOALS = "**Missed goals.**"
 
 
 def format_table(results: Results) -> str:
@@ -53,21 +56,22 @@ class Comparison:
     def __init__(self, peer: str = UPSTREAM) -> None:
         self.peer = peer
         self.rows: dict[str, Results] = {}
-        # The reason for each row and side whose measurement failed.
-        self.failures: dict[tuple[str, str], str] = {}
+        # The row and the side of each measurement that failed.
+        self.failures: list[tuple[str, str]] = []
 
     def add(self, name: str, side: str, value: float) -> None:
         self.rows.setdefault(name, {BRAMBLE: [], self.peer: []})[side].append(value)
 
     def add_failure(self, name: str, side: str, reason: str) -> None:
         self.rows.setdefault(name, {BRAMBLE: [], self.peer: []})
-        self.failures[name, side] = " ".join(reason.replace("|", " ").split())
+        self.failures.append((name, side))
+        print(f"{name}: {side} failed: {reason}", file=sys.stderr, flush=True)
 
     def format_cell(self, name: str, side: str) -> str:
         values = self.rows[name][side]
         if (name, side) not in self.failures:
             return format_spread(values)
-        failure = f"failed in round {len(values) + 1}: {self.failures[name, side]}"
+        failure = f"failed in round {len(values) + 1}"
         return f"{format_spread(values)}; {failure}" if values else failure
 
     def ratios(self, name: str) -> list[float]:
@@ -87,11 +91,9 @@ def is_release_build(program: str | None) -> bool:
     return not program or Path(program).resolve().parent.name == "release"
 
 
-def describe_build(name: str, args: argparse.Namespace) -> str:
+def describe_build(program: str | None) -> str:
     """Empty for the builds that the page's section on the method describes."""
-    if not is_release_build(args.bin):
-        return f"\nThe agent {args.bin} does not have the profile `release`."
-    return "\nThe load generator was given with `--client`." if args.client and name in ("api", "baseline", "dns") else ""
+    return "" if is_release_build(program) else f"\nThe agent {program} does not have the profile `release`."
 
 
 def describe_commit() -> str:
@@ -106,7 +108,7 @@ def describe_machine() -> str:
     return f"{os.cpu_count()} cores ({name}), {total} GiB, Linux {kernel}"
 
 
-# Titles of the sections in docs/reference/benchmarks.md. By default, the title is the name of the benchmark.
+# Titles of the sections in docs/internals/measurements.md. By default, the title is the name of the benchmark.
 SECTION_TITLES = {
     "board": "On the model of a Pi 3",
     "baseline": "Comparison with the previous release",
@@ -137,14 +139,6 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Build and test times",
 }
-# The rows of the summary in README.md. Each shows Bramble's median in a row of `hack/bench board`, with a unit.
-SUMMARY_ROWS = {
-    "memory that Bramble uses on an idle node with the control plane": ("idle memory, MiB", " MiB"),
-    "time until ten sites on three nodes answer after a power cut, once Linux has booted": (
-        "three nodes: power returns -> ten sites answer, s",
-        " s",
-    ),
-}
 
 
 def split_sections(text: str) -> dict[str, str]:
@@ -160,20 +154,14 @@ def replace_section(page: Path, title: str, body: str) -> None:
     page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
 
 
-def summarize_cell(cell: str, unit: str) -> str:
-    if cell.startswith("failed"):
-        return "failed"
-    remark = "; one round failed" if "failed" in cell else ""
-    return f"{cell.split()[0].rstrip(';')}{unit}{remark}" if cell else ""
+def format_missed_goals(missed: list[str]) -> str:
+    """Each entry is a whole sentence with a full stop, or the name of a result."""
+    sentences = [goal if goal.endswith(".") else f'Bramble misses its goal for "{goal}".' for goal in missed]
+    return "\n".join([MISSED_GOALS, *sentences])
 
 
-def update_summary(text: str, table: str) -> str:
-    """Replaces the values in the summary table of a page by those in the table of a `Comparison`."""
-    for label, (row, unit) in SUMMARY_ROWS.items():
-        cell = first_match(rf"^\| {re.escape(row)} \| (.*)", table).split(" | ")[0]
-        summary = summarize_cell(cell, unit)
-        text = re.sub(rf"^\| {re.escape(label)} \|.*", f"| {label} | {summary} |", text, flags=re.M)
-    return text
+def join_names(names: list[str]) -> str:
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
 def describe_command(name: str, args: argparse.Namespace) -> str:
@@ -193,8 +181,18 @@ def state_origin_once(text: str) -> str:
     return text.replace(f"{COMMON_ORIGIN}\n{old_origin}", f"{COMMON_ORIGIN}\n{new_origin}")
 
 
+def write_sections(output: str) -> None:
+    """Puts the sections in the standard output of hack/bench into the page of results."""
+    sections = {title: body for title, body in split_sections(output).items() if title and MEASURED in body}
+    if not sections:
+        sys.exit("found no section to publish; pass a file with the standard output of hack/bench")
+    for title, body in sections.items():
+        replace_section(RESULTS_PAGE, title, body)
+    RESULTS_PAGE.write_text(state_origin_once(RESULTS_PAGE.read_text()))
+
+
 def publish_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
-    """Prints the section of a benchmark. With --write, also puts it into its page and updates README.md."""
+    """Prints the section of a benchmark. With --write, also puts it into the page of results."""
     origin = f"`{describe_command(name, args)}` {MEASURED} at commit {describe_commit()} on {describe_machine()}."
     title = SECTION_TITLES.get(name, name)
     if name == "failover" and args.load:
@@ -202,12 +200,7 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
         description = f"As [without load](#failover), while {args.load} busy loops run on the three nodes together."
     if name in ("board", "baseline", "daily-writes", "noisy-clients") and args.board != DEFAULT_OPTIONS["board"]:
         title += f" ({args.board})"
-    body = f"\n{inspect.cleandoc(description)}\n\n{origin}{describe_build(name, args)}\n\n{table}\n"
+    body = f"\n{inspect.cleandoc(description)}\n\n{origin}{describe_build(args.bin)}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
-    if not args.write:
-        return
-    replace_section(REPO / "CONTRIBUTING.md" if name == "loop" else RESULTS_PAGE, title, body)
-    RESULTS_PAGE.write_text(state_origin_once(RESULTS_PAGE.read_text()))
-    if title == SECTION_TITLES["board"]:
-        readme = REPO / "README.md"
-        readme.write_text(update_summary(readme.read_text(), table))
+    if args.write:
+        write_sections(f"## {title}\n{body}")

@@ -17,7 +17,7 @@ from benchmarks.harness import lab
 from benchmarks.harness.conda_programs import install_conda_packages
 from benchmarks.harness.debian_programs import TOOLS, ProgramDirectory
 from benchmarks.harness.lab import ApiClient, first_match, in_lan, node_file, run_command
-from benchmarks.harness.report import BRAMBLE, format_spread
+from benchmarks.harness.report import BRAMBLE, format_spread, join_names
 from benchmarks.network.proxy import NGINX_CONFIG as ENDPOINT_CONFIG
 from benchmarks.network.proxy import format_row
 
@@ -254,12 +254,10 @@ def format_rows(rows: Rows) -> str:
 
 
 def find_missed_targets(rows: Rows) -> list[str]:
-    missed = [
-        f"{load.name} compared with {peer}"
-        for load in LOADS
-        for peer, target in MIN_RATE_RATIOS.items()
-        if statistics.median(ratios_to_peer(rows[rate_row(load)], peer)) < target
-    ]
+    missed: list[str] = []
+    for peer, target in MIN_RATE_RATIOS.items():
+        if loads := [load.name for load in LOADS if statistics.median(ratios_to_peer(rows[rate_row(load)], peer)) < target]:
+            missed.append(f"The ingress stays below its goal of {target} times {peer}'s request rate for {join_names(loads)}.")
     if max(ratios_to_peer(rows[MEMORY_ROW], TRAEFIK)) > MAX_MEMORY_RATIO_TO_TRAEFIK:
         missed.append(f"memory compared with {TRAEFIK}")
     return missed

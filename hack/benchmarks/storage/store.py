@@ -114,8 +114,13 @@ def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
                 ratio = statistics.median(ratios)
                 spread = f"{min(ratios):.1f}, {ratio:.1f}, {max(ratios):.1f}"
                 lines.append(f"| {clients} | {rates[0]:.0f} | {rates[1]:.0f} | {spread} | {p99[0]:.2f} ms | {p99[1]:.2f} ms |")
-                if ratio < MIN_RATIO or p99[0] > p99[1]:
-                    missed.append("store with one client" if clients == 1 else f"store with {clients} clients")
+                load = "one client" if clients == 1 else f"{clients} clients"
+                if ratio < MIN_RATIO:
+                    missed.append(
+                        f"With {load}, the store commits {ratio:.1f} times as fast as etcd; the goal is {MIN_RATIO} times."
+                    )
+                if p99[0] > p99[1]:
+                    missed.append(f"With {load}, the store's p99 latency is higher than etcd's.")
     return "\n".join(lines), missed
 
 

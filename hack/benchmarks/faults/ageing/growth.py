@@ -104,13 +104,13 @@ def find_restarts(samples: list[Sample]) -> list[str]:
         for number, node in enumerate(sample["nodes"], 1):
             for name in (name for name in node if name.startswith("PID of ")):
                 pids[f"{name.removeprefix('PID of ')} of node{number}"].add(node[name])
-    return [f"{process} restarted" for process, values in pids.items() if len(values) > 1]
+    return [f'The process "{process}" restarted.' for process, values in pids.items() if len(values) > 1]
 
 
 def judge_samples(samples: list[Sample]) -> tuple[str, list[str]]:
     """Returns the table and the failed checks."""
     if not samples:
-        return "", ["no round finished"]
+        return "", ["No round finished."]
     end, totals = samples[-1]["minute"], samples[-1]["totals"]
     minutes = [1, *(minute for minute in (FIRST_JUDGED_MINUTE, (FIRST_JUDGED_MINUTE + end) / 2) if minute < end), end]
     titles = ["what", *(f"minute {minute:.0f}" for minute in minutes), "growth for 1,000 Jobs", "limit"]
@@ -121,13 +121,14 @@ def judge_samples(samples: list[Sample]) -> tuple[str, list[str]]:
         slopes = [(growth_per_thousand_jobs(points), points) for points in collect_series(samples, row)]
         slope, points = max(slopes, key=lambda pair: (pair[0] is None, pair[0] or 0), default=(None, list[Point]()))
         if slope is None:
-            failed_checks.append(f"{row}: too few samples")
+            failed_checks.append("The run has too few samples to judge the growth of each row.")
         elif limit and slope >= limit:
-            failed_checks.append(f"{row}: grows")
+            name, unit = row.removesuffix(", KiB"), " KiB" if row.endswith(", KiB") else ""
+            failed_checks.append(f"Every 1,000 Jobs add {slope:,.0f}{unit} to the {name}; the limit is {limit:,}{unit}.")
         values = " | ".join(str(value_near(points, minute)) if points else "" for minute in minutes)
         lines.append(f"| {row} | {values} | {'unknown' if slope is None else round(slope)} | {limit or 'none'} |")
     if totals.get(FAILED_STEPS, 0) > MAX_FAILED_STEPS_PER_SAMPLE * len(samples):
-        failed_checks.append("too many steps failed")
+        failed_checks.append("Too many steps of the load failed.")
     work = ", ".join(f"{count:,} {kind}" for kind, count in totals.items())
     elections = len(set(map(current_term, samples))) - 1
-    return "\n".join([*lines, "", f"The run had {work} and {elections} elections."]), failed_checks
+    return "\n".join([*lines, "", f"The run had {work} and {elections} elections."]), list(dict.fromkeys(failed_checks))

@@ -85,7 +85,7 @@ def measure_ageing(args: argparse.Namespace) -> tuple[str, list[str]]:
     Events are kept for an hour, so growth is measured from minute 70. It is the median slope between all pairs of samples that
     have the same leader. A row shows the node that grew most. The limits are the resolution of the run: two hours cannot detect
     a leak of less than 1 KiB for each Job. A longer run has lower limits. Rows without a limit count what a cluster
-    [keeps on purpose](../internals/decisions.md#what-a-cluster-keeps-over-time)."""
+    [keeps on purpose](decisions.md#what-a-cluster-keeps-over-time)."""
     path = Path(args.samples or lab.REPO / f"out/ageing-{lab.CLUSTER.name}.jsonl")
     if not args.samples:
         with lab.temporary_cluster(args.bin, "--no-workload", "--memory", "1G", "--disk", "4G"):
