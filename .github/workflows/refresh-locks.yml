@@ -1,4 +1,4 @@
-# Proposes today's Debian packages in a pull request. See docs/how-to/cards/release.md.
+# Proposes today's Debian packages in a pull request. See docs/internals/development/release.md.
 name: Refresh the Debian locks
 
 on:

@@ -1,4 +1,4 @@
-# Publishes the release of a tag such as v0.2.0. See docs/how-to/cards/release.md.
+# Publishes the release of a tag such as v0.2.0. See docs/internals/development/release.md.
 name: Release
 
 on:

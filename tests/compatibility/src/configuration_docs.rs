@@ -1,13 +1,14 @@
-//! Compares `docs/reference/configuration.md` with the code. The page has to list every setting with its default, and
-//! no others.
+//! Compares the tables of settings and flags in the manual with the code. The tables have to list every setting with its
+//! default, and no others.
 
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
 
-pub const CONFIGURATION_PAGE: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+pub(crate) const PAGES: [&str; 2] =
+    ["docs/reference/configuration.md", "docs/internals/development/command-lines.md"];
 
 /// The default of a setting, according to the code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub enum DefaultValue {
 /// Settings by their names on the page, such as `audit.log` and `bake --agent FILE`.
 pub type DocumentedSettings = BTreeMap<String, DefaultValue>;
 
-/// A setting in a table of `docs/reference/configuration.md`.
+/// A setting in a table of the manual.
 #[derive(Debug)]
 pub struct SettingRow {
     pub name: String,
@@ -46,21 +47,25 @@ impl SettingRow {
     }
 }
 
-/// Reads the settings in a section of `docs/reference/configuration.md`. The title includes its backticks.
+/// Reads the settings in the sections with this title, on both pages. The title includes its backticks.
 #[must_use]
 pub fn settings_in_section(title: &str) -> Vec<SettingRow> {
-    let page =
-        std::fs::read_to_string(CONFIGURATION_PAGE).expect("docs/reference/configuration.md can be read");
+    let rows: Vec<SettingRow> = PAGES.iter().flat_map(|path| settings_on_page(path, title)).collect();
+    assert!(!rows.is_empty(), "{PAGES:?}: no table in a section {title}");
+    rows
+}
+
+fn settings_on_page(path: &str, title: &str) -> Vec<SettingRow> {
+    let page = std::fs::read_to_string(format!("{REPOSITORY}/{path}")).expect(path);
     let heading = format!("\n## {title}\n");
-    let (_, after_heading) =
-        page.split_once(&heading).unwrap_or_else(|| panic!("{CONFIGURATION_PAGE}: no section {title}"));
+    let Some((_, after_heading)) = page.split_once(&heading) else { return Vec::new() };
     let section = after_heading.split_once("\n## ").map_or(after_heading, |(section, _)| section);
     let mut commands = Vec::new();
     let mut rows = Vec::new();
     for line in section.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| ---")) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         let [name, default, meaning, example] = cells[..] else {
-            panic!("{CONFIGURATION_PAGE}: this row does not have four cells: {line}")
+            panic!("{path}: this row does not have four cells: {line}")
         };
         if default == "Default" {
             // After a header such as "Flag of `check` and `lock`", each row applies to all of these commands.
@@ -78,7 +83,7 @@ pub fn settings_in_section(title: &str) -> Vec<SettingRow> {
     rows
 }
 
-/// Compares a section of `docs/reference/configuration.md` with the settings that the code accepts.
+/// Compares a section of the manual with the settings that the code accepts.
 pub fn assert_documented(title: &str, accepted_settings: &DocumentedSettings) {
     let rows = settings_in_section(title);
     let mut mistakes: Vec<String> = accepted_settings
@@ -109,11 +114,7 @@ pub fn assert_documented(title: &str, accepted_settings: &DocumentedSettings) {
             mistakes.push(format!("`{name}` is listed twice"));
         }
     }
-    assert!(
-        mistakes.is_empty(),
-        "docs/reference/configuration.md, {title}, is wrong:\n  {}",
-        mistakes.join("\n  ")
-    );
+    assert!(mistakes.is_empty(), "{PAGES:?}, {title}, is wrong:\n  {}", mistakes.join("\n  "));
 }
 
 /// Returns the settings of a configuration file. `defaults` is the serialized default of the type that reads

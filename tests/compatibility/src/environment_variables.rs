@@ -1,12 +1,11 @@
-//! Checks that `docs/reference/configuration.md` lists exactly the environment variables that the programs' source code
-//! reads.
+//! Checks that the manual lists exactly the environment variables that the programs' source code reads.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
 
-use crate::configuration_docs::settings_in_section;
+use crate::configuration_docs::{PAGES, settings_in_section};
 
 /// Environment variables that libraries read, with a text in the source code that shows that a program uses
 /// the library.
@@ -49,13 +48,13 @@ fn every_environment_variable_is_documented() {
     }
     assert!(
         unused_defaults.is_empty(),
-        "docs/reference/configuration.md: the programs' source code lacks the defaults {unused_defaults:?}"
+        "{PAGES:?}: the programs' source code lacks the defaults {unused_defaults:?}"
     );
     let documented_variables: BTreeSet<String> = rows.iter().map(|row| row.name.clone()).collect();
     let difference: Vec<&String> = read_variables.symmetric_difference(&documented_variables).collect();
     assert!(
         difference.is_empty(),
-        "docs/reference/configuration.md, Environment variables: these are either undocumented, or not read by any program: {difference:?}"
+        "{PAGES:?}, Environment variables: these are either undocumented, or not read by any program: {difference:?}"
     );
 }
 

@@ -1,6 +1,6 @@
 //! The compatibility promise: later versions accept everything that a released version accepts.
 //!
-//! `fixtures/settings/` has an example for each released setting, taken from `docs/reference/configuration.md`. If
+//! `fixtures/settings/` has an example for each released setting, taken from the manual. If
 //! `BRAMBLE_WRITE_DOCS` is set, the tests add examples of new settings. They never remove one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,7 @@ pub fn recorded_examples(section_title: &str) -> String {
     record
 }
 
-/// Checks that a program accepts every recorded command line, and every example in `docs/reference/configuration.md`.
+/// Checks that a program accepts every recorded command line, and every example in the manual.
 pub fn assert_command_lines_are_accepted(program: &Command) {
     let title = format!("`{}`", program.get_name());
     let parse = |line: &str| {
@@ -55,13 +55,8 @@ pub fn assert_command_lines_are_accepted(program: &Command) {
     };
     for row in configuration_docs::settings_in_section(&title) {
         let flag = row.name.split(' ').rfind(|word| word.starts_with("--")).unwrap_or_default();
-        assert!(
-            row.example.contains(flag),
-            "docs/reference/configuration.md: the example lacks {flag}: {}",
-            row.example
-        );
-        parse(&row.example)
-            .unwrap_or_else(|error| panic!("docs/reference/configuration.md: {}: {error}", row.example));
+        assert!(row.example.contains(flag), "command-lines.md: the example lacks {flag}: {}", row.example);
+        parse(&row.example).unwrap_or_else(|error| panic!("command-lines.md: {}: {error}", row.example));
     }
     for line in recorded_examples(&title).lines() {
         if let Err(error) = parse(line) {

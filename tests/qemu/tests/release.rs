@@ -211,7 +211,7 @@ fn check_released_card(guest: &mut Guest, bundle: &Path) -> Result<()> {
 
 /// `BRAMBLE_RELEASE` is the directory of a signed release. `hack/release --step boot` runs this test.
 #[test]
-#[ignore = "needs a release: docs/how-to/cards/release.md"]
+#[ignore = "needs a release: docs/internals/development/release.md"]
 fn selected_release_boots_and_installs_its_updates() -> Result<()> {
     let release = PathBuf::from(std::env::var_os("BRAMBLE_RELEASE").context("BRAMBLE_RELEASE is not set")?);
     let index: Value = serde_json::from_reader(File::open(release.join("update-index.json"))?)?;
