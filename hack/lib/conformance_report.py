@@ -1,4 +1,4 @@
-"""Reads the JUnit report of e2e.test, and writes its results to docs/reference/conformance.md and README.md."""
+"""Reads the JUnit report of e2e.test, and writes its results to the manual and README.md."""
 
 import re
 import time
@@ -82,7 +82,8 @@ def publish(suite: str, results: SuiteResults, command: str, setup: str, should_
     print(f"## {title}\n{body}", flush=True)
     if not should_write:
         return
-    report.replace_section(REPO / "docs/reference/conformance.md", title, body)
+    directory = "docs/reference" if suite == "conformance" else "docs/internals/development"
+    report.replace_section(REPO / directory / "conformance.md", title, body)
     if suite == "conformance":
         readme = REPO / "README.md"
         total = len(results.passed) + len(results.failed) + len(results.skipped)
