@@ -157,7 +157,7 @@ def find_shims(agent: Path) -> list[Path]:
 
 def measure_pod_start(rounds: int) -> str:
     """From the create request to the watch event with the phase Running, image present. The bursts of 30 pods run on the
-    leader, so the heap is that of an agent with the control plane and the kubelet. It is read 15 s after the last pod is gone,
+    leader, so its agent runs the control plane and the kubelet. The heap is read 15 s after the last pod is gone,
     while the store still has the events of all pods. A pod with a readiness probe reports Running when its container starts.
     A pod without probes, as in the bursts, reports Running 500 ms later, when it becomes ready."""
     api, node = ApiClient(), failover.find_leader()

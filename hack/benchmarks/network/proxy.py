@@ -376,7 +376,7 @@ def measure_proxy(args: argparse.Namespace) -> tuple[str, list[str]]:
     the cluster IP, and from outside to the node port. There, the kernel passes TCP connections on, because the only endpoint is
     on the node. "Forwarded" is a node port that the forwarder serves, as with several endpoints or one on another node. All
     take turns in each round. The client has two threads and 16 connections for requests with answers of 100 bytes, and two
-    connections for the throughput. The processor time is that of client, node and endpoint together."""
+    connections for the throughput. The processor time covers client, node and endpoint together."""
     programs = ProgramDirectory("service-bench", ["haproxy", "iperf3", "wrk"])
     samples: Samples = {}
     with lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"):

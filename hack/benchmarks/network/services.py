@@ -132,7 +132,7 @@ def measure_refusal(cluster_ip: str) -> float:
 
 
 def measure_services(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Three nodes with services of five endpoints each, which exist only in the API. The memory is that of the agent and its
+    """Three nodes with services of five endpoints each, which exist only in the API. The memory figure covers the agent and its
     forwarder on each node. The delay is the time from the request that changes an endpoint until the last node connects to the
     new one. A service without endpoints, or whose endpoint does not listen, has to refuse a client within a second."""
     with lab.temporary_cluster(args.bin, "--no-workload", prepare=configure_network):

@@ -153,7 +153,7 @@ def measure_commands(directory: Path, commands: list[list[object]]) -> Pull:
 def measure_pull(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Pulls of an image with 200 MB in four layers, until it is unpacked and on disk. The registry runs on the same machine. The
     image has files of this machine's `/usr`. `skopeo copy` and `umoci unpack` of Debian take turns with Bramble's container
-    runtime, which works with the lowest priority. The memory is that of all processes, without the page cache."""
+    runtime, which works with the lowest priority. The memory figure covers all processes, without the page cache."""
     if not shutil.which("skopeo"):
         sys.exit("skopeo not found; run hack/setup --test")
     umoci = unpack_program("umoci", "umoci")
