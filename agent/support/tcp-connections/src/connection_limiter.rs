@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::BoxError;
 use tracing::Instrument;
@@ -21,6 +21,9 @@ use tracing::Instrument;
 const MAX_HTTP2_CONTROL_BYTES: usize = 64;
 /// Pauses between the requests of one client, and between the parts of one request, are shorter than this.
 const IDLE_TIME_WHEN_DRAINED: Duration = Duration::from_millis(200);
+/// A younger connection may have a running request even if the server sent data last. TLS session tickets and HTTP/2
+/// settings can follow the first request, and a node that forwards encrypted data cannot tell them from the response.
+const NEW_CONNECTION_AGE: Duration = Duration::from_millis(2500);
 /// Pause after `accept` failed. If no file descriptors are left, connections that end free some.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -36,12 +39,14 @@ pub struct ConnectionLimiter {
     connections_by_group: Arc<Mutex<HashMap<String, usize>>>,
     /// The number of connections whose client sent data last, so it may be waiting for a response.
     waiting_clients: Arc<watch::Sender<usize>>,
+    connections_by_first_data_time: Arc<Mutex<HashMap<Instant, usize>>>,
 }
 
 /// Allows one connection to be served. Dropping it allows another one.
 pub struct ConnectionPermit {
     owner: ConnectionOwner,
     is_client_waiting: bool,
+    first_data_time: Option<Instant>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -185,7 +190,12 @@ impl ConnectionPermit {
     /// Records that the client sent this many bytes.
     pub fn record_received(&mut self, bytes: usize) {
         if bytes > MAX_HTTP2_CONTROL_BYTES && !std::mem::replace(&mut self.is_client_waiting, true) {
-            self.owner.0.limiter.change_waiting_clients(|count| *count += 1);
+            let limiter = &self.owner.0.limiter;
+            limiter.change_waiting_clients(|count| *count += 1);
+            if self.first_data_time.is_none() {
+                let now = *self.first_data_time.insert(Instant::now());
+                add_connection(&mut limiter.connections_by_first_data_time.lock(), now);
+            }
         }
     }
 
@@ -210,6 +220,7 @@ impl ConnectionLimiter {
             connections_by_client: Arc::default(),
             connections_by_group: Arc::default(),
             waiting_clients,
+            connections_by_first_data_time: Arc::default(),
         }
     }
 
@@ -232,9 +243,8 @@ impl ConnectionLimiter {
         let mut waiting_clients = self.waiting_clients.subscribe();
         let drain = async {
             while waiting_clients.wait_for(|count| *count == 0).await.is_ok() {
-                if timeout(IDLE_TIME_WHEN_DRAINED, waiting_clients.wait_for(|count| *count > 0))
-                    .await
-                    .is_err()
+                let next_request = waiting_clients.wait_for(|count| *count > 0);
+                if timeout(IDLE_TIME_WHEN_DRAINED, next_request).await.is_err() && !self.has_new_connection()
                 {
                     return;
                 }
@@ -248,6 +258,10 @@ impl ConnectionLimiter {
         if timeout(limit / 2, waiting_clients.wait_for(|count| *count == 0)).await.is_err() {
             tracing::info!(connections = *waiting_clients.borrow(), "aborting requests that take too long");
         }
+    }
+
+    fn has_new_connection(&self) -> bool {
+        self.connections_by_first_data_time.lock().keys().any(|time| time.elapsed() < NEW_CONNECTION_AGE)
     }
 
     /// Returns `None` if this address already has its maximum of connections.
@@ -273,6 +287,7 @@ impl ConnectionLimiter {
         Some(ConnectionPermit {
             owner: ConnectionOwner(Arc::new(state)),
             is_client_waiting: false,
+            first_data_time: None,
             _permit: permit,
         })
     }
@@ -281,6 +296,9 @@ impl ConnectionLimiter {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.record_response();
+        if let Some(time) = &self.first_data_time {
+            remove_connection(&mut self.owner.0.limiter.connections_by_first_data_time.lock(), time);
+        }
     }
 }
 
@@ -429,7 +447,7 @@ mod tests {
                 [10, 0, 0, 1].into(),
             )
             .unwrap();
-        let started_at = tokio::time::Instant::now();
+        let started_at = Instant::now();
         connection_permit.record_received(MAX_HTTP2_CONTROL_BYTES);
         limiter.wait_for_responses(ACCEPT_RETRY_DELAY * 100).await;
         assert_eq!(started_at.elapsed(), IDLE_TIME_WHEN_DRAINED, "no client is waiting");
@@ -447,6 +465,24 @@ mod tests {
         connection_permit.record_received(1000);
         drop(connection_permit);
         assert_eq!(*limiter.waiting_clients.borrow(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn session_tickets_do_not_count_as_the_first_response() {
+        let limiter = ConnectionLimiter::new(1, 1);
+        // A client that stays connected delays the shutdown only while its connection is new.
+        for (connected_seconds, expected_seconds) in [(1, 1), (60, NEW_CONNECTION_AGE.as_secs())] {
+            let mut permit = take_permits(&limiter, [10, 0, 0, 1]).remove(0);
+            permit.record_received(1000);
+            permit.record_response();
+            let start = Instant::now();
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_secs(connected_seconds)).await;
+                drop(permit);
+            });
+            limiter.wait_for_responses(Duration::from_secs(100)).await;
+            assert_eq!(start.elapsed().as_secs(), expected_seconds);
+        }
     }
 
     #[tokio::test]
