@@ -176,19 +176,18 @@ impl MemoryCompressor {
         reclaimed_bytes
     }
 
-    /// Returns false if the kernel found no pages, or if the pages shrank by less than a fifth.
+    /// Returns false if the kernel found no pages, or if the pages were incompressible.
     fn compress_step(&self, container: &AnonymousMemory) -> bool {
         let before = self.zram.read_usage();
         let result = container.allow_swap().and_then(|()| container.reclaim_step());
-        let has_shrunk = before.zip(self.zram.read_usage()).is_some_and(|(before, after)| {
-            let original_bytes = after.original_bytes.saturating_sub(before.original_bytes);
-            after.compressed_bytes.saturating_sub(before.compressed_bytes) <= original_bytes / 5 * 4
-        });
+        let may_be_incompressible = before
+            .zip(self.zram.read_usage())
+            .is_none_or(|(before, after)| after.has_stored_incompressible_pages_since(before));
         // If the kernel swapped incompressible pages, each program that needs memory would wait for work that frees nothing.
-        if container.limit_bytes.is_some() || !has_shrunk {
+        if container.limit_bytes.is_some() || may_be_incompressible {
             container.forbid_swap();
         }
-        result.is_ok() && has_shrunk
+        result.is_ok() && !may_be_incompressible
     }
 
     /// Kills each container that exceeds its memory limit together with its compressed pages.
@@ -353,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn container_without_a_limit_keeps_swap_only_after_a_step_with_a_gain() {
+    fn container_without_a_limit_loses_swap_while_the_gain_is_unknown() {
         let (machine, pod) = (FakeMachine::new(), "burstable/pod1");
         machine.add_pod(pod, 0, 0);
         fs::write(machine.container_file(pod, "memory.max"), "max").unwrap();

@@ -12,6 +12,14 @@ pub(super) struct ZramUsage {
     pub memory_bytes: u64,
 }
 
+impl ZramUsage {
+    /// True if pages were added, and shrank by less than a fifth.
+    pub(super) fn has_stored_incompressible_pages_since(self, before: Self) -> bool {
+        let original_bytes = self.original_bytes.saturating_sub(before.original_bytes);
+        self.compressed_bytes.saturating_sub(before.compressed_bytes) > original_bytes / 5 * 4
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct ZramSwap {
     sysfs_dirs: Vec<PathBuf>,
@@ -57,6 +65,25 @@ impl ZramSwap {
                 // If sysfs is read-only, the kernel still compacts when it runs out of memory.
                 let _ = fs::write(dir.join("compact"), "1");
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_added_pages_decide_whether_data_is_incompressible() {
+        let usage = |original_bytes, compressed_bytes| ZramUsage {
+            original_bytes,
+            compressed_bytes,
+            memory_bytes: 0,
+        };
+        let before = usage(9000, 1000);
+        assert!(usage(10_000, 1801).has_stored_incompressible_pages_since(before));
+        for after in [usage(10_000, 1800), before, usage(8000, 900)] {
+            assert!(!after.has_stored_incompressible_pages_since(before), "{after:?}");
         }
     }
 }
