@@ -211,7 +211,8 @@ class MeasuredNode:
             backup = pool.submit(self.guest.run, "kube-config auto-backup enable /dev/sda")
             self.observe_until("the backup", backup.done)
         if backup.exception():
-            self.failures.append(f"the backup failed: {backup.exception()}")
+            self.print_progress(str(backup.exception()))
+            self.failures.append("the backup failed")
 
     def check_leak(self) -> None:
         self.print_progress("starting a pod that leaks")

@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import re
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -44,11 +43,10 @@ def measure_card(side: str, size: str, card: Path, disk: Path) -> NodeResults:
                 with suppress(GuestError), log.open("a") as file:
                     file.write(guest.run("journalctl -u bramble"))
     except node.REQUEST_ERRORS as error:
-        results.failures.append(f"the measurement ended early: {error}")
-    for index, failure in enumerate(results.failures):
+        print(f"{side}, {size}: {error}", file=sys.stderr, flush=True)
+        results.failures.append("the measurement ended early")
+    for failure in results.failures:
         print(f"{side}, {size}: {failure}; see {log.relative_to(REPO)}", file=sys.stderr, flush=True)
-        # The manual names the step that failed, without the text of the error.
-        results.failures[index] = re.sub(r"(failed|ended early): .*", r"\1", failure, flags=re.S)
     results.failures.extend(
         f'"{row}" is above its limit of {limit}' for row, limit in LIMITS.items() if results.values.get(row, 0) > limit
     )
