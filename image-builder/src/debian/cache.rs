@@ -90,10 +90,8 @@ impl PackageCache {
         bar: &ProgressBar,
     ) -> Result<bool> {
         let url = format!("{}/{}", deb.uri, deb.path);
-        let error = match client.open(&url) {
-            Ok(body) => return self.store_verified(deb, &url, body, bar).map(|()| false),
-            Err(error) => error,
-        };
+        let download = |url: &str| client.download(url, |body| self.store_verified(deb, url, body, bar));
+        let Err(error) = download(&url) else { return Ok(false) };
         let package_name = || format!("{} {}", deb.name, deb.version);
         if !is_not_found(&error) {
             return Err(error.context(package_name()));
@@ -103,8 +101,7 @@ impl PackageCache {
         let Some(url) = (fallback.alternative_url)(deb) else {
             return Err(error.context(deletion_message()));
         };
-        let body = client.open(&url).with_context(deletion_message)?;
-        self.store_verified(deb, &url, body, bar).map(|()| true)
+        download(&url).with_context(deletion_message).map(|()| true)
     }
 
     /// Stores a download in the cache, if it is the package in the lock.
@@ -116,7 +113,12 @@ impl PackageCache {
             copy: temporary_file.as_file_mut(),
             bar,
         };
-        let (sha256, size) = hash::hash_reader(&mut copying_reader).with_context(|| url.to_owned())?;
+        let result = hash::hash_reader(&mut copying_reader);
+        if result.is_err() {
+            // The next attempt downloads these bytes again.
+            bar.inc_length(temporary_file.as_file().metadata()?.len());
+        }
+        let (sha256, size) = result.with_context(|| url.to_owned())?;
         verify_package(deb, url, &sha256, size)?;
         temporary_file.as_file().sync_all()?;
         temporary_file.persist(self.directory.join(deb.file_name()))?;
@@ -194,6 +196,16 @@ mod tests {
 
     /// Starts an HTTP server with one file, which runs until the test's process ends. Returns its address.
     fn start_archive_server(path: &'static str, content: &'static [u8]) -> String {
+        start_failing_server(path, content, Vec::new())
+    }
+
+    /// Starts an archive server that first sends each of `failures` as a raw response.
+    fn start_failing_server(
+        path: &'static str,
+        content: &'static [u8],
+        failures: Vec<&'static str>,
+    ) -> String {
+        let mut failures = failures.into_iter();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -202,6 +214,10 @@ mod tests {
                 let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
                 let request_line = lines.next().unwrap_or_default();
                 lines.find(String::is_empty);
+                if let Some(response) = failures.next() {
+                    let _ = stream.write_all(response.as_bytes());
+                    continue;
+                }
                 let (status, body) = match request_line.split(' ').nth(1) == Some(path) {
                     true => ("200 OK", content),
                     false => ("404 Not Found", &b"nothing here"[..]),
@@ -273,6 +289,25 @@ mod tests {
         assert!(
             format!("{:#}", download(&locked_test_package(pool), None).0.unwrap_err()).contains("--refresh")
         );
+    }
+
+    #[test]
+    fn only_transient_failures_are_retried() {
+        let busy = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+        let missing = "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+        let truncated = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\na d";
+        let tampered = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\na bed";
+        let start = |failures| start_failing_server("/pool/bash.deb", b"a deb", failures);
+
+        let (summary, dir) = download(&locked_test_package(start(vec![busy, "", truncated, busy])), None);
+        assert_eq!(summary.unwrap(), DownloadSummary { count: 1, from_fallback: 0 });
+        assert_eq!(fs::read(dir.path().join("bash_5.2-1_arm64.deb")).unwrap(), b"a deb");
+        let url = format!("{}/pool/bash.deb", start(vec![truncated]));
+        assert_eq!(ArchiveClient::default().read_limited(&url, 100).unwrap(), b"a deb");
+        for failures in [vec![busy; 5], vec![missing], vec![tampered]] {
+            let package = locked_test_package(start(failures.clone()));
+            assert!(download(&package, None).0.is_err(), "{failures:?}");
+        }
     }
 
     #[test]
