@@ -50,6 +50,9 @@ pub struct FlashArgs {
     /// Role of the node at its first boot: `master`, or `worker ADDRESS`.
     #[arg(long, value_parser = card_settings::parse_role)]
     role: Option<String>,
+    /// The node's time zone, such as Europe/Helsinki. The default is the image's setting, or else this computer's zone.
+    #[arg(long, value_name = "ZONE", value_parser = card_settings::parse_time_zone)]
+    timezone: Option<String>,
     /// File with the secret that the cards of a batch share, so that workers need no token. It is created if
     /// it does not exist.
     #[arg(long, value_name = "FILE")]
@@ -109,9 +112,14 @@ pub fn flash_card(args: &FlashArgs) -> Result<()> {
     card_writer::write_and_verify(&mut image, &map, &mut card, &mut |phase, position, total| {
         bar.update(phase, position, total)
     })?;
+    let host_zone = jiff::tz::TimeZone::system();
+    let timezone = card_settings::select_time_zone(&card, args.timezone.as_deref(), host_zone.iana_name());
     let settings =
-        CardSettings { hostname: args.hostname.clone(), role: args.role.clone(), secret, ssh_keys };
+        CardSettings { hostname: args.hostname.clone(), role: args.role.clone(), timezone, secret, ssh_keys };
     settings.write_to_card(&card).context("setting the card's own name and role")?;
+    if let Some(zone) = &settings.timezone {
+        println!("The card's time zone is {zone}.");
+    }
     let is_interactive = target.content.is_some() && args.confirm.is_none();
     check_access(&card, is_interactive)?;
     drop(card);

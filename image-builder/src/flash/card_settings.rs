@@ -17,6 +17,7 @@ use crate::disk::boot_partition::{BootPartition, read_partition_table};
 const SETTINGS_FILE: &str = "bramble.toml";
 /// The settings of the layers, in the root file system.
 const DEFAULT_SETTINGS_FILE: &str = "/usr/share/bramble/defaults.toml";
+const TIME_ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
 const MAX_SETTINGS_SIZE: u64 = 256 * 1024;
 
 /// The settings that can be different on each card.
@@ -24,6 +25,7 @@ const MAX_SETTINGS_SIZE: u64 = 256 * 1024;
 pub(crate) struct CardSettings {
     pub(crate) hostname: Option<String>,
     pub(crate) role: Option<String>,
+    pub(crate) timezone: Option<String>,
     pub(crate) secret: Option<String>,
     pub(crate) ssh_keys: Vec<String>,
 }
@@ -51,15 +53,23 @@ impl CardSettings {
 
     /// Returns the text of `bramble.toml` with these settings. Comments are kept.
     fn apply_to_text(&self, text: &str) -> Result<String> {
+        // If the template's example stayed, a user who enables it would get a duplicate key.
+        let is_kept = |line: &&str| self.timezone.is_none() || !line.starts_with("#timezone = ");
+        let text: String = text.split_inclusive('\n').filter(is_kept).collect();
         let mut document: DocumentMut = text.parse()?;
         if !self.ssh_keys.is_empty() {
             if !document.contains_key("ssh") {
-                document = add_ssh_table(text)?;
+                document = add_ssh_table(&text)?;
             }
             let table = document["ssh"].as_table_like_mut().context("ssh must be a table")?;
             table.insert("keys", toml_edit::value(self.ssh_keys.iter().collect::<toml_edit::Array>()));
         }
-        let values = [("hostname", &self.hostname), ("role", &self.role), ("cluster_secret", &self.secret)];
+        let values = [
+            ("hostname", &self.hostname),
+            ("role", &self.role),
+            ("timezone", &self.timezone),
+            ("cluster_secret", &self.secret),
+        ];
         for (name, value) in values {
             if let Some(value) = value {
                 document[name] = toml_edit::value(value);
@@ -97,9 +107,32 @@ pub(crate) fn read_effective_settings(card: &File) -> Result<NodeSettings> {
     Ok(parse(&text).with_defaults(parse(&read_default_settings_text(card).unwrap_or_default())))
 }
 
-fn read_default_settings_text(card: &File) -> Option<String> {
+/// Returns the time zone to write to a card. The computer's zone only applies if the image sets no zone.
+pub(crate) fn select_time_zone(
+    card: &File,
+    requested_zone: Option<&str>,
+    host_zone: Option<&str>,
+) -> Option<String> {
+    let lacks_zone = || read_effective_settings(card).is_ok_and(|settings| settings.timezone.is_none());
+    let zone = requested_zone.or_else(|| host_zone.filter(|zone| !zone.ends_with("UTC") && lacks_zone()))?;
+    // A computer can use an obsolete name such as US/Pacific, which the card would refuse at each boot.
+    let path = Path::new(TIME_ZONE_DIRECTORY).join(zone);
+    if open_root_file_system(card).is_some_and(|root| root.files().any(|node| node.fullpath == path)) {
+        return Some(zone.to_owned());
+    }
+    eprintln!(
+        "warning: the image lacks the time zone {zone}: set another `timezone` in the card's {SETTINGS_FILE}"
+    );
+    None
+}
+
+fn open_root_file_system(card: &File) -> Option<FilesystemReader<'_>> {
     let offset = read_partition_table(card).ok()?.root_a.start;
-    let root = FilesystemReader::from_reader_with_offset(BufReader::new(card), offset).ok()?;
+    FilesystemReader::from_reader_with_offset(BufReader::new(card), offset).ok()
+}
+
+fn read_default_settings_text(card: &File) -> Option<String> {
+    let root = open_root_file_system(card)?;
     let node = root.files().find(|node| node.fullpath == Path::new(DEFAULT_SETTINGS_FILE))?;
     let InnerNode::File(file) = &node.inner else { return None };
     std::io::read_to_string(root.file(file).reader()).ok()
@@ -137,6 +170,11 @@ pub(crate) fn read_or_create_secret(file: &Path) -> Result<String> {
 /// Accepts a name that is valid for a node.
 pub(crate) fn parse_hostname(text: &str) -> Result<String, HostnameError> {
     card_settings::validate_hostname(text).map(|()| text.to_owned())
+}
+
+/// Accepts a name of the time zone database, and corrects its case.
+pub(crate) fn parse_time_zone(text: &str) -> Result<String, jiff::Error> {
+    jiff::tz::TimeZone::get(text).map(|zone| zone.iana_name().unwrap_or(text).to_owned())
 }
 
 /// Accepts `master`, or `worker` with the address of any node.
@@ -193,19 +231,53 @@ mod tests {
         assert!(!settings.apply_to_text(template).unwrap().contains("#[ssh]"));
     }
 
-    #[test]
-    fn defaults_of_the_image_count_as_settings() {
-        let directory = tempfile::tempdir().unwrap();
-        let image = crate::disk::test_card::write_test_image(directory.path());
+    /// Returns a card whose root file system has these default settings and the time zone Asia/Tokyo.
+    fn create_card(directory: &Path, defaults: &'static str) -> File {
+        let image = crate::disk::test_card::write_test_image(directory);
         let mut card = File::options().read(true).write(true).open(image).unwrap();
         assert_eq!(read_effective_settings(&card).unwrap().console, None);
         let (mut root, header) = (backhand::FilesystemWriter::default(), backhand::NodeHeader::default());
         let compressor = backhand::FilesystemCompressor::new(backhand::compression::Compressor::Zstd, None);
         root.set_compressor(compressor.unwrap());
         root.push_dir_all("usr/share/bramble", header).unwrap();
-        root.push_file(&b"console = false\n"[..], DEFAULT_SETTINGS_FILE, header).unwrap();
+        root.push_file(defaults.as_bytes(), DEFAULT_SETTINGS_FILE, header).unwrap();
+        root.push_dir_all("usr/share/zoneinfo/Asia", header).unwrap();
+        root.push_file(&b"TZif"[..], "/usr/share/zoneinfo/Asia/Tokyo", header).unwrap();
         let offset = read_partition_table(&card).unwrap().root_a.start;
         root.write_with_offset(&mut card, offset).unwrap();
+        card
+    }
+
+    #[test]
+    fn time_zone_comes_from_the_flag_then_the_image_then_the_computer() {
+        let (tokyo, oslo_setting) = (Some("Asia/Tokyo"), "timezone = \"Europe/Oslo\"\n");
+        for (requested_zone, defaults, host_zone, expected) in [
+            (tokyo, oslo_setting, Some("Europe/Rome"), tokyo),
+            (None, oslo_setting, tokyo, Some("Europe/Oslo")),
+            (None, "\n", tokyo, tokyo),
+            (None, "\n", Some("US/Pacific"), None),
+            (None, "\n", None, None),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let card = create_card(directory.path(), defaults);
+            let timezone = select_time_zone(&card, requested_zone, host_zone);
+            CardSettings { timezone, ..CardSettings::default() }.write_to_card(&card).unwrap();
+            assert_eq!(read_effective_settings(&card).unwrap().timezone.as_deref(), expected);
+        }
+        assert!(parse_time_zone("Moon").is_err());
+    }
+
+    #[test]
+    fn time_zone_replaces_the_example_of_the_template() {
+        let template = include_str!("../../layers/bramble/recipes/agent/files/bramble.toml");
+        let settings = CardSettings { timezone: Some("Asia/Tokyo".to_owned()), ..CardSettings::default() };
+        assert_eq!(settings.apply_to_text(template).unwrap().matches("timezone = ").count(), 1);
+    }
+
+    #[test]
+    fn defaults_of_the_image_count_as_settings() {
+        let directory = tempfile::tempdir().unwrap();
+        let card = create_card(directory.path(), "console = false\n");
         assert_eq!(read_effective_settings(&card).unwrap().console, Some(false));
     }
 

@@ -21,6 +21,7 @@ fn flash_args(image: &Path, target: &Path) -> FlashArgs {
         list: false,
         hostname: None,
         role: None,
+        timezone: None,
         secret_file: None,
         ssh_key_files: Vec::new(),
         force: false,
