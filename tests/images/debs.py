@@ -1,4 +1,4 @@
-"""Downloads Debian packages with their dependencies, and reads their files without dpkg."""
+"""Downloads Debian packages with their dependencies, and reads their files without installing them."""
 
 import io
 import re
@@ -12,8 +12,6 @@ from typing import NamedTuple
 # Debian's name of each supported architecture, and OCI's.
 OCI_ARCH = {"amd64": "amd64", "arm64": "arm64", "armhf": "arm"}
 DEBIAN_ARCHIVE = "[signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian"
-AR_MAGIC = b"!<arch>\n"
-AR_HEADER_SIZE = 60
 # Tar headers and contents of files, by path.
 TarEntries = dict[str, tuple[tarfile.TarInfo, bytes]]
 
@@ -40,7 +38,7 @@ def run_command(command: list[str]) -> str:
     try:
         result = subprocess.run(command, check=True, capture_output=True, text=True)
     except FileNotFoundError as error:
-        raise PackageError(f"{command[0]} is missing: test images can only be made on Debian") from error
+        raise PackageError(f"{command[0]} is missing: test images can only be made on Debian or Ubuntu") from error
     except subprocess.CalledProcessError as error:
         lines = error.stderr.strip().splitlines()[-3:]
         raise PackageError(f"{' '.join(command[:2])} failed: {' / '.join(lines)}") from error
@@ -104,21 +102,6 @@ class PackageCache:
         return self.resolved[key]
 
 
-def read_ar_members(path: Path) -> dict[str, bytes]:
-    """Returns the members of an ar archive by name."""
-    data = path.read_bytes()
-    if not data.startswith(AR_MAGIC):
-        raise PackageError(f"{path.name} is not a Debian package")
-    members: dict[str, bytes] = {}
-    offset = len(AR_MAGIC)
-    while offset + AR_HEADER_SIZE <= len(data):
-        name = data[offset : offset + 16].decode().strip().rstrip("/")
-        size = int(data[offset + 48 : offset + 58])
-        members[name] = data[offset + AR_HEADER_SIZE : offset + AR_HEADER_SIZE + size]
-        offset += AR_HEADER_SIZE + size + size % 2
-    return members
-
-
 def to_merged_usr(path: str) -> str:
     """Converts the path of a package's file for systems where /bin, /sbin and /lib are links into /usr."""
     if path.split("/", 1)[0] in ("bin", "sbin", "lib", "lib32", "lib64", "libx32"):
@@ -128,13 +111,13 @@ def to_merged_usr(path: str) -> str:
 
 def read_package_files(package: Path, excluded: Iterable[str]) -> TarEntries:
     """Reads a package's files, except those whose path matches one of the `excluded` patterns."""
-    members = read_ar_members(package)
-    name = next((n for n in members if n.startswith("data.tar")), None)
-    if name is None or name.endswith(".zst"):
-        raise PackageError(f"{package.name}: cannot read {name or 'a package without data'}")
+    # Ubuntu compresses its packages with zstd, which Python cannot read before version 3.14.
+    result = subprocess.run(["dpkg-deb", "--fsys-tarfile", package], check=False, capture_output=True)
+    if result.returncode != 0:
+        raise PackageError(f"cannot read {package.name}: {result.stderr.decode(errors='replace').strip()}")
     excluded_paths = re.compile("|".join(excluded))
     entries: TarEntries = {}
-    with tarfile.open(fileobj=io.BytesIO(members[name])) as tar:
+    with tarfile.open(fileobj=io.BytesIO(result.stdout)) as tar:
         for header in tar:
             path = to_merged_usr(header.name.removeprefix("./").rstrip("/"))
             if path in ("", ".") or excluded_paths.match(path + "/"):
