@@ -65,8 +65,9 @@ fn nightly_backup_of_a33e4d3e_is_restored_with_its_recovery_key() {
 
 fn boot_fixture(name: &str, fixture: &str, nodes: usize) -> TestCluster {
     let cluster = start_fixture_nodes(name, fixture, nodes);
-    // The administrator's certificate in the fixture expires after a year.
     cluster.wait_for_success(1, "kube-config kubeconfig");
+    // The fixture's certificates expire after a year. kubectl then fails until the agent has renewed them.
+    cluster.wait_for_success(1, "kubectl get nodes");
     cluster
 }
 
