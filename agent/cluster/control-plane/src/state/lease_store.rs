@@ -21,6 +21,8 @@ const NODE_LEASE_NAMESPACE: &str = "kube-node-lease/";
 const LEASE_HOLDER_KEY_PREFIX: &str = "/bramble/leases/";
 /// The quota of Leases is that of the replicated store divided by this number.
 const QUOTA_DIVISOR: u64 = 16;
+/// Heartbeats keep the history full even in an idle cluster, and each event takes more than a KiB.
+const HISTORY_EVENTS: usize = 512;
 
 /// A store for Leases: in memory, with the holders in the replicated store.
 pub struct LeaseStore {
@@ -30,7 +32,7 @@ pub struct LeaseStore {
 
 impl LeaseStore {
     pub fn new(replicated_store: Arc<dyn Kv>) -> Self {
-        Self { volatile_store: InMemoryKv::default(), replicated_store }
+        Self { volatile_store: InMemoryKv::new(HISTORY_EVENTS), replicated_store }
     }
 
     /// Restores the holders of all Leases when this node becomes the leader.
