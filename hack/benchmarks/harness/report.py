@@ -169,6 +169,7 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
     options = [f"--{option} {value}" for option, default in DEFAULT_OPTIONS.items() if (value := vars(args)[option]) != default]
     options += [f"--part {part}" for part in args.parts or []]
     options += [f"--nodes {count}" for count in args.node_counts or []]
+    options += ["--client PATH"] if args.client else []
     return " ".join(["hack/bench", name, *options])
 
 
