@@ -88,8 +88,8 @@ pub struct AgentConfig {
     pub pod_pids_limit: i64,
     /// The soft limit of open files of each process in a container.
     pub pod_open_files_limit: u64,
-    /// Whether pods can use the node's swap. `None` allows it if all swap is compressed memory.
-    pub pod_swap: Option<bool>,
+    /// Whether pods can use the node's swap. If all swap is zram, their memory is compressed before an eviction.
+    pub pod_swap: bool,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Seconds that all pods together get to stop before a reboot or power-off. With 0 they are not stopped first.
@@ -167,7 +167,7 @@ impl Default for AgentConfig {
             max_pods: kubelet::DEFAULT_MAX_PODS,
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
             pod_open_files_limit: kubelet::DEFAULT_POD_OPEN_FILES_LIMIT,
-            pod_swap: None,
+            pod_swap: false,
             allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),

@@ -22,7 +22,7 @@ use crate::node::machine_info::MachineInfo;
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while running pods
-/// use more, and is then repeated. The limits follow the node's swap until shut down, so that no pod uses a new swap file.
+/// use more, and is then repeated. The limits follow the node's swap until shut down, because the reserve depends on it.
 pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
     let swap_changes = KernelEventMonitor::for_swap_changes();
     let (mut has_failed, mut had_compression) = (false, false);
@@ -37,7 +37,7 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
             let memory = format_size(machine.memory_bytes);
             tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
         }
-        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap.unwrap_or(compression));
+        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap);
         let result = set_node_limits(node, &limits).await;
         match &result {
             Ok(()) => tracing::info!(compression, "limited memory of pods"),
