@@ -9,7 +9,7 @@ use std::time::Duration;
 use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use parking_lot::Mutex;
-use volume_rules::{LocalVolume, RECOVER_AFTER_ANNOTATION};
+use volume_rules::{LocalVolume, VolumeSettings};
 
 const NODE_SHARE: f64 = 0.1;
 /// A volume may owe this much waiting time, so that a few slow copies delay nothing.
@@ -22,9 +22,7 @@ const MAX_UNUSUAL_COST: Duration = Duration::from_secs(360);
 pub(super) async fn may_postpone_copy(client: &ApiClient, volume: &LocalVolume) -> bool {
     let Some((namespace, name)) = volume.claim.split_once('/') else { return true };
     let claim = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), namespace).get(name).await;
-    claim.is_ok_and(|claim| {
-        !claim.metadata.annotations.unwrap_or_default().contains_key(RECOVER_AFTER_ANNOTATION)
-    })
+    claim.is_ok_and(|claim| matches!(VolumeSettings::parse_recover_after(&claim), Ok(None)))
 }
 
 /// The share of the time that each volume of the node would need to keep its interval.
@@ -93,6 +91,7 @@ impl<'a> CopyPacer<'a> {
 mod tests {
     use api_client::testing::FakeApiServer;
     use serde_json::json;
+    use volume_rules::RECOVER_AFTER_ANNOTATION;
 
     use super::*;
 
@@ -123,7 +122,11 @@ mod tests {
         let (server, path) = (FakeApiServer::new(), "/api/v1/namespaces/home/persistentvolumeclaims/db");
         let volume = LocalVolume { claim: "home/db".to_owned(), ..LocalVolume::default() };
         assert!(!may_postpone_copy(&server.client(), &volume).await);
-        for (annotations, expected) in [(json!({}), true), (json!({RECOVER_AFTER_ANNOTATION: "5m"}), false)] {
+        for (annotations, expected) in [
+            (json!({}), true),
+            (json!({RECOVER_AFTER_ANNOTATION: "5m"}), false),
+            (json!({RECOVER_AFTER_ANNOTATION: "off"}), true),
+        ] {
             server.put(
                 path,
                 json!({"metadata": {"name": "db", "namespace": "home", "annotations": annotations}}),
