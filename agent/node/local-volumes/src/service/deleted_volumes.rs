@@ -125,6 +125,8 @@ impl VolumeCopyService {
                 faults.push(fault);
             }
             reporter.set(faults);
+            // The list has an entry for each volume that was deleted within a week.
+            drop(deleted);
             tokio::select! {
                 _ = new_claims.changed() => {}
                 () = self.volumes.deleted.changed.notified() => {}
