@@ -7,9 +7,9 @@ mod error_chain;
 mod fd_passing;
 mod file_operation;
 mod files;
-pub mod heap_trim;
 mod low_priority;
 mod machine_usage;
+mod memory;
 mod mounts;
 mod process;
 mod size;
@@ -36,6 +36,8 @@ pub use files::remove_tree::remove_tree;
 pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack, write_dirty_pages};
 pub use low_priority::{NormalPriority, read_thread_writes, run_at_low_priority, spawn_at_low_priority};
 pub use machine_usage::{CpuTicks, InterfaceStats, MachineMemory, TrafficCounters};
+pub use memory::code_lock::lock_code_in_memory;
+pub use memory::heap_trim;
 pub use mounts::table::{MountEntry, parse_mountinfo};
 pub use mounts::{
     is_mount_point, is_mount_shared, isolate_from_host_mounts, make_mount_shared, unmount_below,
