@@ -88,8 +88,8 @@ pub struct AgentConfig {
     pub pod_pids_limit: i64,
     /// The soft limit of open files of each process in a container.
     pub pod_open_files_limit: u64,
-    /// Whether pods can use the node's swap. If all swap is zram, their memory is compressed before an eviction.
-    pub pod_swap: bool,
+    /// Whether pods can use the node's swap. `None` allows it if all swap is compressed memory.
+    pub pod_swap: Option<bool>,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Seconds that all pods together get to stop before a reboot or power-off. With 0 they are not stopped first.
@@ -167,7 +167,7 @@ impl Default for AgentConfig {
             max_pods: kubelet::DEFAULT_MAX_PODS,
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
             pod_open_files_limit: kubelet::DEFAULT_POD_OPEN_FILES_LIMIT,
-            pod_swap: false,
+            pod_swap: None,
             allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),
@@ -237,9 +237,12 @@ impl AgentConfig {
         token.context("cluster_secret in /etc/bramble/config.toml")
     }
 
-    /// When the node evicts pods because it runs out of resources.
+    /// When the node evicts pods because it runs out of resources. The defaults depend on the node's current swap.
     pub fn eviction_config(&self) -> Result<kubelet::EvictionConfig> {
-        kubelet::EvictionConfig::try_from(&self.eviction).context("[eviction] in /etc/bramble/config.toml")
+        let has_memory_compression = self.pod_swap != Some(false)
+            && runtime::MemoryCompressor::detect(&self.cgroup_root, kubelet::PODS_CGROUP).is_some();
+        kubelet::EvictionConfig::from_settings(&self.eviction, has_memory_compression)
+            .context("[eviction] in /etc/bramble/config.toml")
     }
 
     /// What the system and the agent need of this node's resources.

@@ -122,9 +122,7 @@ class MeasuredNode:
         return int(first_match(r"^bramble_raft_term (\d+)", connection.getresponse().read().decode()))
 
     def prepare(self) -> None:
-        """Lets pods swap, loads the image, and fills a volume for the backup."""
-        self.guest.run("cd /etc/bramble && { echo 'pod_swap = true'; cat config.toml; } >new; mv new config.toml")
-        self.guest.run("systemctl restart bramble && until kube-config healthy; do sleep 3; done")
+        """Loads the image, and fills a volume for the backup."""
         self.guest.run(f"mount -m -o noatime /dev/vdb {MOUNT_POINT}")
         self.guest.run(f"until kube-config load {MOUNT_POINT}/busybox.tar; do sleep 3; done")
         self.create("configmaps", {"metadata": {"name": "probe"}})

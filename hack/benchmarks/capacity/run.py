@@ -72,7 +72,6 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
     files, and each other application has all records in its memory.
     When a pod is evicted or a request takes ten seconds, the number of applications is lowered until all answer for a minute.
     The goal is 1.5 times the applications of the previous release, whose card has the recipes of that release.
-    Both nodes have `pod_swap = true`.
 
     The full node then makes its first backup to a USB disk. Finally, a pod leaks up to 4 MiB of random data per second, and
     has to be evicted. Meanwhile, no application may stall, the API has to answer, and the term of Raft must not change.

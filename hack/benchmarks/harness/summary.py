@@ -27,7 +27,8 @@ POWER_CUT = Figure(
     "three nodes: power returns -> ten sites answer, s",
     "about {1} s",
 )
-README_FIGURES = [IDLE_MEMORY, POWER_CUT]
+APPLICATIONS = Figure("small applications that fit on a node with 1 GB, in QEMU", "capacity", "applications", "{1}", "| 1 GB |")
+README_FIGURES = [APPLICATIONS, IDLE_MEMORY, POWER_CUT]
 # The figures of each section of the summary page.
 FIGURES = {
     "On the model of a Pi 3": [
@@ -54,8 +55,8 @@ FIGURES = {
         ),
     ],
     "Cards": [
-        Figure("small applications on 1 GB with `pod_swap = true`, in QEMU", "capacity", "applications", "{1}", "| 1 GB |"),
-        Figure("small applications on 512 MB with `pod_swap = true`, in QEMU", "capacity", "applications", "{1}", "| 512 MB |"),
+        APPLICATIONS,
+        Figure("small applications that fit on a node with 512 MB, in QEMU", "capacity", "applications", "{1}", "| 512 MB |"),
         Figure("size of the compressed image for a Pi 3", "image", "compressed image, rpi-3", "{1} MiB"),
         Figure("time from the kernel's start to a ready node, in QEMU", "image", "virt: kernel start to Node Ready", "{1} s"),
     ],

@@ -31,7 +31,7 @@ fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     guest.run_successfully("touch /mnt/a /media/a /opt/a", MINUTE)?;
     // An editor that has started runs until the timeout. On the console, it would read the next command.
     guest.run_successfully("TERM=linux timeout 3 $EDITOR </dev/ptmx >/dev/null; [ $? = 124 ]", MINUTE)?;
-    check_pods_swap_only_if_configured(&mut guest)?;
+    check_pod_swap_can_be_disabled(&mut guest)?;
     check_failing_agent_is_reported(&mut guest)
 }
 
@@ -111,14 +111,14 @@ fn check_drivers_load(guest: &mut Guest) -> Result<()> {
     Ok(())
 }
 
-fn check_pods_swap_only_if_configured(guest: &mut Guest) -> Result<()> {
+fn check_pod_swap_can_be_disabled(guest: &mut Guest) -> Result<()> {
     let print_limit = "echo \"<$(</sys/fs/cgroup/bramble/kubepods/memory.swap.max)>\"";
-    assert_eq!(guest.run_successfully(print_limit, MINUTE)?.trim(), "<0>");
-    let allow_swap =
-        "(cd /etc/bramble && { echo 'pod_swap = true'; cat config.toml; } >new; mv new config.toml)";
-    guest.run_successfully(allow_swap, MINUTE)?;
+    assert_eq!(guest.run_successfully(print_limit, MINUTE)?.trim(), "<max>");
+    let disable_swap =
+        "(cd /etc/bramble && { echo 'pod_swap = false'; cat config.toml; } >new; mv new config.toml)";
+    guest.run_successfully(disable_swap, MINUTE)?;
     guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
-    guest.wait_for_output(print_limit, "<max>", 2 * MINUTE).map(drop)
+    guest.wait_for_output(print_limit, "<0>", 2 * MINUTE).map(drop)
 }
 
 /// Starts the report again, as at a boot but without its delay, and returns it when it has the expected text.

@@ -132,7 +132,10 @@ impl EvictionManager {
     }
 
     async fn run(mut self, shutdown: CancellationToken) {
-        if self.config.thresholds.is_empty() {
+        // Without thresholds, the limits of containers still have to include their compressed pages.
+        let may_compress =
+            self.group == ResourceGroup::MemoryAndPids && self.node.config.pod_swap != Some(false);
+        if self.config.thresholds.is_empty() && !may_compress {
             return;
         }
         let stall_monitor = match self.group {

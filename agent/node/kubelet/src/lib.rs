@@ -97,8 +97,8 @@ pub struct KubeletConfig {
     pub pod_pids_limit: Option<u64>,
     /// The soft limit of open files of each process in a container.
     pub pod_open_files_limit: u64,
-    /// Whether pods can use the node's swap. If all swap is zram, their memory is compressed before an eviction.
-    pub pod_swap: bool,
+    /// Whether pods can use the node's swap. `None` allows it if all swap is compressed memory.
+    pub pod_swap: Option<bool>,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// What the system and the agent need.
@@ -140,7 +140,7 @@ impl KubeletConfig {
 
     /// Returns `None` unless this node compresses the memory of pods now. Blocks.
     pub(crate) fn detect_memory_compressor(&self) -> Option<runtime::MemoryCompressor> {
-        if !self.pod_swap {
+        if self.pod_swap == Some(false) {
             return None;
         }
         runtime::MemoryCompressor::detect(&self.cgroup_root, PODS_CGROUP)
@@ -174,7 +174,7 @@ impl Default for KubeletConfig {
             max_pods: DEFAULT_MAX_PODS,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
             pod_open_files_limit: DEFAULT_POD_OPEN_FILES_LIMIT,
-            pod_swap: false,
+            pod_swap: Some(false),
             allowed_unsafe_sysctls: DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             reserved: ReservedConfig::default(),
             node_labels: BTreeMap::new(),

@@ -26,6 +26,7 @@ END
 
 pod_field() { kubectl get pod "$1" -o "jsonpath={$2}"; }
 swap_mib() { echo $(($(cat "$(find $PODS -name "pod$(pod_field "$1" .metadata.uid)")/memory.swap.current") >> 20)); }
+wait_for_swap_limit() { until grep -qx "$1" $PODS/memory.swap.max; do sleep 1; done; }
 
 # Makes a pod keep this many further blocks of 16 MiB. `dd` fills its buffer, and then waits for a reader that has stopped.
 allocate() {
@@ -41,12 +42,7 @@ check_protection() {
   grep -F '[zstd]' /sys/block/zram0/comp_algorithm
   grep -vx 0 /sys/fs/cgroup/system.slice/memory.min
   grep -vx 0 /sys/fs/cgroup/system.slice/bramble.service/memory.min
-}
-
-enable_compression() {
-  (cd /etc/bramble && touch config.toml && { echo 'pod_swap = true' && cat config.toml; } >new && mv new config.toml)
-  systemctl restart bramble
-  until grep -qx max $PODS/memory.swap.max && kubectl get nodes; do sleep 1; done
+  wait_for_swap_limit max
 }
 
 start_pods() {
@@ -82,6 +78,16 @@ check_only_the_leak_is_evicted() {
   [ "$(pod_field leak .status.reason)" = Evicted ]
   kubectl wait --for=condition=MemoryPressure=false --timeout=5m nodes --all
   [ "$(kubectl get pods | grep -c Running)" = 4 ]
+}
+
+check_swap_file_ends_swapping() {
+  local file=/var/lib/bramble/swap
+  (umask 077 && head -c 4M /dev/zero >$file)
+  mkswap $file
+  swapon $file
+  wait_for_swap_limit 0
+  swapoff $file
+  wait_for_swap_limit max
 }
 
 "$1"

@@ -168,7 +168,7 @@ impl ResticSession {
             let missing_bytes = WANTED_MEMORY_BYTES.saturating_sub(self.measure_usable_memory());
             if missing_bytes == 0
                 || self.config.cancellation.is_cancelled()
-                || compressor.compress(missing_bytes, CompressionScope::AllPages) == 0
+                || compressor.compress(missing_bytes, CompressionScope::AllPagesOfIdleContainers) == 0
             {
                 break;
             }

@@ -15,6 +15,10 @@ use super::signal::EvictionSignal;
 pub const MAX_PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// Pods that fill the disk slowly are stopped gracefully, before the hard threshold kills them.
 const DEFAULT_SOFT_DISK_THRESHOLD: ResourceShare = ResourceShare { amount: 1280 << 20, fraction: 0.12 };
+/// Without compression, the reserve of the system has room for the cached code of the pods. With compression, zram can fill that
+/// room, so the threshold has to keep it free. On 512 MB, applications stall if that is only a tenth of the memory.
+const DEFAULT_MEMORY_THRESHOLD_WITH_COMPRESSION: ResourceShare =
+    ResourceShare { amount: 96 << 20, fraction: 0.17 };
 const DEFAULT_SOFT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// The settings as text. Each key is one of upstream's `KubeletConfiguration` without the prefix `eviction`,
@@ -145,9 +149,24 @@ impl EvictionConfig {
 impl TryFrom<&EvictionSettings> for EvictionConfig {
     type Error = EvictionSettingsError;
 
+    /// Uses the defaults of a node without memory compression.
     fn try_from(settings: &EvictionSettings) -> Result<EvictionConfig, EvictionSettingsError> {
+        EvictionConfig::from_settings(settings, false)
+    }
+}
+
+impl EvictionConfig {
+    /// # Errors
+    /// If a signal, an amount or a duration is invalid.
+    pub fn from_settings(
+        settings: &EvictionSettings,
+        has_memory_compression: bool,
+    ) -> Result<EvictionConfig, EvictionSettingsError> {
         let mut hard_shares: BTreeMap<_, _> =
             EvictionSignal::ALL.map(|signal| (signal, default_hard_threshold(signal))).into();
+        if has_memory_compression {
+            hard_shares.insert(EvictionSignal::MemoryAvailable, DEFAULT_MEMORY_THRESHOLD_WITH_COMPRESSION);
+        }
         hard_shares.extend(parse_shares("hard", &settings.hard)?);
         let soft_shares = parse_shares("soft", &settings.soft)?;
         let minimum_reclaim = parse_shares("minimum_reclaim", &settings.minimum_reclaim)?;
@@ -256,6 +275,17 @@ mod tests {
         assert_eq!(threshold(EvictionSignal::NodefsAvailable, 3 * GIB), 3 * GIB / 10);
         assert_eq!(threshold(EvictionSignal::NodefsAvailable, 500 * GIB), GIB);
         assert_eq!(threshold(EvictionSignal::PidAvailable, 10_000), 500);
+    }
+
+    #[test]
+    fn compression_raises_only_the_default_threshold_of_small_nodes() {
+        let thresholds_mib = |settings: &EvictionSettings| {
+            let config = EvictionConfig::from_settings(settings, true).unwrap();
+            [464, 961].map(|mib| config.hard_threshold(EvictionSignal::MemoryAvailable, mib << 20) >> 20)
+        };
+        assert_eq!(thresholds_mib(&EvictionSettings::default()), [78, 96]);
+        let hard = [("memory.available".to_owned(), "50Mi".to_owned())].into();
+        assert_eq!(thresholds_mib(&EvictionSettings { hard, ..EvictionSettings::default() }), [50, 50]);
     }
 
     #[test]

@@ -266,14 +266,27 @@ mod tests {
 
     #[test]
     fn pi_2_card_offers_more_than_760_mib_with_compression() {
-        let eviction = (&crate::EvictionSettings::default()).try_into().unwrap();
-        let config = KubeletConfig { eviction, ..KubeletConfig::default() };
-        let allocatable_mib = |has_memory_compression| {
-            // `MemTotal` of that card.
-            let machine = MachineInfo { has_memory_compression, ..machine(961) };
+        // `MemTotal` of that card.
+        assert_eq!(allocatable_mib_without_and_with_compression(&machine(961)), [676, 762]);
+    }
+
+    #[test]
+    fn compression_lowers_the_allocatable_memory_of_no_board() {
+        for memory_mib in (400..=16_384).step_by(16) {
+            let machine = MachineInfo { is_64_bit: true, ..machine(memory_mib) };
+            let [without, with] = allocatable_mib_without_and_with_compression(&machine);
+            assert!(with >= without, "{memory_mib} MiB: {with} < {without}");
+        }
+    }
+
+    fn allocatable_mib_without_and_with_compression(machine: &MachineInfo) -> [u64; 2] {
+        [false, true].map(|has_memory_compression| {
+            let settings = crate::EvictionSettings::default();
+            let eviction = crate::EvictionConfig::from_settings(&settings, has_memory_compression).unwrap();
+            let config = KubeletConfig { eviction, ..KubeletConfig::default() };
+            let machine = MachineInfo { has_memory_compression, ..machine.clone() };
             config.node_allocatable(&machine).allocatable.memory_bytes / MIB
-        };
-        assert_eq!((allocatable_mib(false), allocatable_mib(true)), (676, 762));
+        })
     }
 
     #[test]

@@ -20,9 +20,11 @@ use crate::node::local_node::LocalNode;
 use crate::node::machine_info::MachineInfo;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The agent's code may occupy the node's memory divided by this number. A development build is several times as large.
+const LOCKED_CODE_DIVISOR: u64 = 8;
 
 /// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while running pods
-/// use more, and is then repeated. The limits follow the node's swap until shut down, because the reserve depends on it.
+/// use more, and is then repeated. The limits follow the node's swap until shut down, so that no pod uses a new swap file.
 pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
     let swap_changes = KernelEventMonitor::for_swap_changes();
     let (mut has_failed, mut had_compression) = (false, false);
@@ -37,7 +39,7 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
             let memory = format_size(machine.memory_bytes);
             tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
         }
-        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap);
+        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap.unwrap_or(compression));
         let result = set_node_limits(node, &limits).await;
         match &result {
             Ok(()) => tracing::info!(compression, "limited memory of pods"),
@@ -47,10 +49,24 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
             }
         }
         has_failed = result.is_err();
+        if compression {
+            lock_agent_code(machine.memory_bytes).await;
+        }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = swap_changes.wait_for_event() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if has_failed => {}
+        }
+    }
+}
+
+/// zram uses memory outside of the limit of all pods, so that limit leaves no room for the agent's code. If the kernel could drop
+/// the code, the API would pause on a full node, and the code would count as available memory and delay evictions.
+async fn lock_agent_code(memory_bytes: u64) {
+    match sys::run_blocking(move || sys::lock_code_in_memory(memory_bytes / LOCKED_CODE_DIVISOR)).await {
+        Ok(bytes) => tracing::debug!(bytes, "locked the agent's code in memory"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot lock the agent's code in memory, so a full node can stall")
         }
     }
 }

@@ -23,6 +23,8 @@ const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
 const MAX_IDLE_STALL_PERCENT: f64 = 1.0;
 /// A container's memory divided by this number stays uncompressed, for its next request and as room for a backup.
 const RESIDENT_DIVISOR: u64 = 6;
+/// The swap space divided by this number stays free, so that a backup can compress those pages too.
+const SPARE_SWAP_DIVISOR: u64 = 8;
 
 /// Without this lock, the check of limits could count a page twice while another thread compresses it.
 static COMPRESSION_LOCK: Mutex<()> = Mutex::new(());
@@ -32,8 +34,9 @@ static COMPRESSION_LOCK: Mutex<()> = Mutex::new(());
 pub enum CompressionScope {
     IdleContainers,
     AllContainers,
-    /// Includes the part of each container that otherwise stays uncompressed.
-    AllPages,
+    /// Includes the part that otherwise stays uncompressed. A container that answers a request would lose these pages again
+    /// and again, so it is skipped.
+    AllPagesOfIdleContainers,
 }
 
 /// What a container has lost for lack of memory since its start.
@@ -81,8 +84,8 @@ impl AnonymousMemory {
                 .is_some_and(|stall| stall.some.avg10 < MAX_IDLE_STALL_PERCENT)
         };
         match scope {
-            CompressionScope::AllPages => self.resident_bytes,
-            CompressionScope::IdleContainers if !is_idle() => 0,
+            _ if scope != CompressionScope::AllContainers && !is_idle() => 0,
+            CompressionScope::AllPagesOfIdleContainers => self.resident_bytes,
             _ => self.resident_bytes.saturating_sub(self.total_bytes() / RESIDENT_DIVISOR),
         }
     }
@@ -153,7 +156,11 @@ impl MemoryCompressor {
         let _lock = COMPRESSION_LOCK.lock();
         self.zram.compact_if_fragmented();
         // With full swap, the kernel would drop the code of programs instead.
-        let wanted_bytes = wanted_bytes.min(self.zram.free_bytes.saturating_sub(4 * STEP_BYTES));
+        let spare_bytes = match scope {
+            CompressionScope::AllPagesOfIdleContainers => 4 * STEP_BYTES,
+            _ => self.zram.size_bytes / SPARE_SWAP_DIVISOR,
+        };
+        let wanted_bytes = wanted_bytes.min(self.zram.free_bytes.saturating_sub(spare_bytes));
         let mut containers: Vec<_> = self
             .read_swappable_containers()
             .map(|container| (container.compressible_bytes(scope) / STEP_BYTES, container))
@@ -347,8 +354,21 @@ mod tests {
             pods.map(|(pod, _)| machine.container_file(pod, "memory.reclaim").exists())
         };
         assert_eq!(compress(CompressionScope::IdleContainers), [false, true, false]);
-        assert_eq!(compress(CompressionScope::AllPages), [false, true, true]);
+        assert_eq!(compress(CompressionScope::AllPagesOfIdleContainers), [false, true, false]);
+        assert_eq!(compress(CompressionScope::AllContainers), [false, true, true]);
         assert_eq!(read_number(&machine.container_file("burstable/pod2", "memory.swap.max")), Some(0));
+    }
+
+    #[test]
+    fn only_a_backup_gets_the_last_swap_space() {
+        let machine = FakeMachine::new();
+        machine.add_pod("burstable/pod1", 0, 0);
+        machine.write("proc/swaps", &SWAPS.replace("\t0\t", "\t800000\t"));
+        let compress = |scope| machine.detect().unwrap().compress(STEP_BYTES, scope);
+        assert_eq!(
+            [CompressionScope::AllContainers, CompressionScope::AllPagesOfIdleContainers].map(compress),
+            [0, STEP_BYTES]
+        );
     }
 
     #[test]
@@ -359,7 +379,7 @@ mod tests {
         let compressor = machine.detect().unwrap();
         for (statistics, swap_limit) in [("unreadable", "0"), ("4000 950 1000", "max")] {
             machine.write("sys/block/zram0/mm_stat", statistics);
-            compressor.compress(STEP_BYTES, CompressionScope::AllPages);
+            compressor.compress(STEP_BYTES, CompressionScope::AllPagesOfIdleContainers);
             assert_eq!(
                 fs::read_to_string(machine.container_file(pod, "memory.swap.max")).unwrap(),
                 swap_limit

@@ -23,6 +23,7 @@ impl ZramUsage {
 #[derive(Debug)]
 pub(super) struct ZramSwap {
     sysfs_dirs: Vec<PathBuf>,
+    pub size_bytes: u64,
     /// The unused swap space at the time of the detection.
     pub free_bytes: u64,
 }
@@ -30,7 +31,7 @@ pub(super) struct ZramSwap {
 impl ZramSwap {
     /// Returns `None` if the machine has no swap, or if a swapped page could reach a disk. `root` contains `proc` and `sys`.
     pub(super) fn detect(root: &Path) -> Option<Self> {
-        let mut swap = Self { sysfs_dirs: Vec::new(), free_bytes: 0 };
+        let mut swap = Self { sysfs_dirs: Vec::new(), size_bytes: 0, free_bytes: 0 };
         for line in fs::read_to_string(root.join("proc/swaps")).ok()?.lines().skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let [path, "partition", size_kib, used_kib, ..] = fields[..] else { return None };
@@ -40,7 +41,9 @@ impl ZramSwap {
             if backing_device.is_some_and(|device| device.trim() != "none") {
                 return None;
             }
-            swap.free_bytes += size_kib.parse::<u64>().ok()?.saturating_sub(used_kib.parse().ok()?) << 10;
+            let size_kib: u64 = size_kib.parse().ok()?;
+            swap.size_bytes += size_kib << 10;
+            swap.free_bytes += size_kib.saturating_sub(used_kib.parse().ok()?) << 10;
             swap.sysfs_dirs.push(dir);
         }
         (!swap.sysfs_dirs.is_empty() && swap.read_usage().is_some()).then_some(swap)
