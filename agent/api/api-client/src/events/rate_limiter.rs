@@ -64,6 +64,7 @@ impl EventRateLimiter {
     }
 
     pub(crate) fn take_token(&mut self, key: &SpamKey, now: Instant) {
+        self.full_at.retain(|_, full_at| *full_at > now);
         if self.full_at.len() >= MAX_BUCKETS && !self.full_at.contains_key(key) {
             // The fullest bucket is forgotten, so that the objects with many events stay limited.
             let fullest =
@@ -72,8 +73,7 @@ impl EventRateLimiter {
                 self.full_at.remove(&fullest);
             }
         }
-        let full_at = self.full_at.entry(key.clone()).or_insert(now);
-        *full_at = now.max(*full_at) + REFILL_INTERVAL;
+        *self.full_at.entry(key.clone()).or_insert(now) += REFILL_INTERVAL;
     }
 }
 
@@ -94,5 +94,7 @@ mod tests {
         assert_eq!(limiter.full_at.len(), MAX_BUCKETS);
         assert!(!limiter.allows_new_event(&noisy, now));
         assert!(limiter.allows_new_event(&noisy, now + REFILL_INTERVAL));
+        limiter.take_token(&noisy, now + REFILL_INTERVAL);
+        assert_eq!(limiter.full_at.len(), 1, "full buckets are forgotten");
     }
 }
