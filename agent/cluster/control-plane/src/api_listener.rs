@@ -218,7 +218,7 @@ impl ApiListener {
         &self,
         may_relay: bool,
         mut stream: TcpStream,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
     ) -> Result<()> {
         if self.accepts_requests_soon().await {
             stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
@@ -228,6 +228,8 @@ impl ApiListener {
         let Some(leader) = leader else {
             return Ok(stream.write_all(&[node_stream::STREAM_REJECTED]).await?);
         };
+        // After this answer, the other node tries no other way. A shutdown must therefore wait before the client's data arrives.
+        permit.record_request();
         stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
         self.relay_client(monitor_client(stream, permit)?, leader).await
     }

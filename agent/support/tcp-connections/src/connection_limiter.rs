@@ -189,7 +189,14 @@ impl ConnectionPermit {
 
     /// Records that the client sent this many bytes.
     pub fn record_received(&mut self, bytes: usize) {
-        if bytes > MAX_HTTP2_CONTROL_BYTES && !std::mem::replace(&mut self.is_client_waiting, true) {
+        if bytes > MAX_HTTP2_CONTROL_BYTES {
+            self.record_request();
+        }
+    }
+
+    /// Records that the client waits for a response.
+    pub fn record_request(&mut self) {
+        if !std::mem::replace(&mut self.is_client_waiting, true) {
             let limiter = &self.owner.0.limiter;
             limiter.change_waiting_clients(|count| *count += 1);
             if self.first_data_time.is_none() {
