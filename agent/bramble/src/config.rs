@@ -201,7 +201,7 @@ impl AgentConfig {
         validate_node_name(&config.node_name_or_hostname())?;
         config.baked_join_token()?;
         validate_tls_san(&config.tls_san).context("tls_san in /etc/bramble/config.toml")?;
-        config.eviction_config()?;
+        config.parse_eviction_settings(false)?;
         config.reserved_resources()?;
         config.device_settings()?;
         ensure!(
@@ -239,8 +239,12 @@ impl AgentConfig {
 
     /// When the node evicts pods because it runs out of resources. The defaults depend on the node's current swap.
     pub fn eviction_config(&self) -> Result<kubelet::EvictionConfig> {
-        let has_memory_compression = self.pod_swap != Some(false)
-            && runtime::MemoryCompressor::detect(&self.cgroup_root, kubelet::PODS_CGROUP).is_some();
+        self.parse_eviction_settings(
+            kubelet::detect_memory_compressor(self.pod_swap, &self.cgroup_root).is_some(),
+        )
+    }
+
+    fn parse_eviction_settings(&self, has_memory_compression: bool) -> Result<kubelet::EvictionConfig> {
         kubelet::EvictionConfig::from_settings(&self.eviction, has_memory_compression)
             .context("[eviction] in /etc/bramble/config.toml")
     }

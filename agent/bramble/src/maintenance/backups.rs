@@ -35,7 +35,7 @@ pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
         run_dir: config.run_dir.clone(),
         data_dir: config.data_dir.clone(),
         cgroup_root: config.cgroup_root.clone(),
-        compressible_cgroup: (config.pod_swap != Some(false)).then_some(kubelet::PODS_CGROUP),
+        compressible_cgroup: kubelet::compressible_cgroup(config.pod_swap),
         memory_threshold: Arc::new(move |capacity| {
             eviction.highest_threshold(EvictionSignal::MemoryAvailable, capacity)
         }),

@@ -133,8 +133,8 @@ impl EvictionManager {
 
     async fn run(mut self, shutdown: CancellationToken) {
         // Without thresholds, the limits of containers still have to include their compressed pages.
-        let may_compress =
-            self.group == ResourceGroup::MemoryAndPids && self.node.config.pod_swap != Some(false);
+        let may_compress = self.group == ResourceGroup::MemoryAndPids
+            && crate::compressible_cgroup(self.node.config.pod_swap).is_some();
         if self.config.thresholds.is_empty() && !may_compress {
             return;
         }
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn files_outside_pods_are_reported_only_if_evictions_cannot_free_enough() {
-        let config = EvictionConfig::try_from(&EvictionSettings::default()).unwrap();
+        let config = EvictionConfig::from_settings(&EvictionSettings::default(), false).unwrap();
         let signals = |available| {
             SignalValues::from([(EvictionSignal::NodefsAvailable, SignalValue { available, capacity: 1000 })])
         };

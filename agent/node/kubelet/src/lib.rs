@@ -132,18 +132,27 @@ pub struct CertificateExpiry {
     pub server: Option<i64>,
 }
 
+/// Returns the cgroup whose memory may be compressed with this value of [`KubeletConfig::pod_swap`].
+pub fn compressible_cgroup(pod_swap: Option<bool>) -> Option<&'static str> {
+    pod_swap.unwrap_or(true).then_some(PODS_CGROUP)
+}
+
+/// Returns `None` unless this node compresses the memory of pods now. Blocks.
+pub fn detect_memory_compressor(
+    pod_swap: Option<bool>,
+    cgroup_root: &str,
+) -> Option<runtime::MemoryCompressor> {
+    runtime::MemoryCompressor::detect(cgroup_root, compressible_cgroup(pod_swap)?)
+}
+
 impl KubeletConfig {
     /// The runtime unpacks images here. The directory can be on a file system of its own.
     pub(crate) fn layers_dir(&self) -> PathBuf {
         self.state_dir.join("layers")
     }
 
-    /// Returns `None` unless this node compresses the memory of pods now. Blocks.
     pub(crate) fn detect_memory_compressor(&self) -> Option<runtime::MemoryCompressor> {
-        if self.pod_swap == Some(false) {
-            return None;
-        }
-        runtime::MemoryCompressor::detect(&self.cgroup_root, PODS_CGROUP)
+        detect_memory_compressor(self.pod_swap, &self.cgroup_root)
     }
 
     /// All current addresses of the node, its main address first.

@@ -144,18 +144,7 @@ impl EvictionConfig {
             .filter(|threshold| threshold.grace_period.is_none() && threshold.signal == signal);
         hard_thresholds.map(|threshold| threshold.minimum_available.of_capacity(capacity)).max().unwrap_or(0)
     }
-}
 
-impl TryFrom<&EvictionSettings> for EvictionConfig {
-    type Error = EvictionSettingsError;
-
-    /// Uses the defaults of a node without memory compression.
-    fn try_from(settings: &EvictionSettings) -> Result<EvictionConfig, EvictionSettingsError> {
-        EvictionConfig::from_settings(settings, false)
-    }
-}
-
-impl EvictionConfig {
     /// # Errors
     /// If a signal, an amount or a duration is invalid.
     pub fn from_settings(
@@ -268,7 +257,7 @@ mod tests {
 
     #[test]
     fn default_thresholds_suit_small_and_large_nodes() {
-        let config = EvictionConfig::try_from(&EvictionSettings::default()).unwrap();
+        let config = EvictionConfig::from_settings(&EvictionSettings::default(), false).unwrap();
         let threshold = |signal, capacity| config.hard_threshold(signal, capacity);
         assert_eq!(threshold(EvictionSignal::MemoryAvailable, 8 * GIB), 100 << 20);
         assert_eq!(threshold(EvictionSignal::MemoryAvailable, GIB / 2), GIB / 20);
@@ -292,7 +281,7 @@ mod tests {
     fn disk_has_a_soft_threshold_unless_thresholds_are_set() {
         // The signal, the amount in MiB and the grace period in seconds of each soft threshold.
         let soft_thresholds = |settings: EvictionSettings, capacity: u64| -> Vec<(&'static str, u64, u64)> {
-            let thresholds = EvictionConfig::try_from(&settings).unwrap().thresholds;
+            let thresholds = EvictionConfig::from_settings(&settings, false).unwrap().thresholds;
             let describe = |threshold: &EvictionThreshold| {
                 let mebibytes = threshold.minimum_available.of_capacity(capacity) >> 20;
                 Some((threshold.signal.name(), mebibytes, threshold.grace_period?.as_secs()))
@@ -328,7 +317,7 @@ mod tests {
             minimum_reclaim: to_map(&[("memory.available", "100M")]),
             ..EvictionSettings::default()
         };
-        let config = EvictionConfig::try_from(&settings).unwrap();
+        let config = EvictionConfig::from_settings(&settings, false).unwrap();
         let of_signal = |signal| config.thresholds.iter().filter(move |threshold| threshold.signal == signal);
         let memory_thresholds: Vec<_> = of_signal(EvictionSignal::MemoryAvailable).collect();
         assert_eq!(
@@ -344,7 +333,7 @@ mod tests {
     #[test]
     fn errors_name_the_key_and_the_value() {
         let check = |settings: EvictionSettings, expected_text: &str| {
-            let message = EvictionConfig::try_from(&settings).unwrap_err().to_string();
+            let message = EvictionConfig::from_settings(&settings, false).unwrap_err().to_string();
             assert!(message.contains(expected_text), "{message}");
         };
         let default = EvictionSettings::default;

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn message_and_annotations_are_those_of_upstream() {
-        let config = EvictionConfig::try_from(&EvictionSettings::default()).unwrap();
+        let config = EvictionConfig::from_settings(&EvictionSettings::default(), false).unwrap();
         let value = SignalValue { available: 95_432 << 10, capacity: 4 << 30 };
         let signals = SignalValues::from([(EvictionSignal::MemoryAvailable, value)]);
         let exceeded = PressureTracker::new(config).observe(Duration::ZERO, &signals).unwrap();

@@ -130,7 +130,7 @@ mod tests {
         fn new(change: impl FnOnce(&mut EvictionSettings)) -> Fixture {
             let mut settings = EvictionSettings::default();
             change(&mut settings);
-            Fixture(PressureTracker::new(EvictionConfig::try_from(&settings).unwrap()))
+            Fixture(PressureTracker::new(EvictionConfig::from_settings(&settings, false).unwrap()))
         }
 
         /// Returns the conditions, and the signal to reclaim, when this much memory and disk are available.

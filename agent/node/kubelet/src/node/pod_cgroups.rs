@@ -32,8 +32,14 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
         let machine = MachineInfo::read_without_blocking(&node.config).await;
         let allocatable = node.config.node_allocatable(&machine);
         let compression = machine.has_memory_compression;
-        if std::mem::replace(&mut had_compression, compression) && !compression {
-            tracing::warn!("stopped memory compression, so fewer pods fit; it needs zram as the only swap");
+        match (std::mem::replace(&mut had_compression, compression), compression) {
+            (false, true) => lock_agent_code(machine.memory_bytes).await,
+            (true, false) => {
+                tracing::warn!(
+                    "stopped memory compression, so fewer pods fit; it needs zram as the only swap"
+                )
+            }
+            _ => {}
         }
         if allocatable.ignores_reserved_memory && !has_failed {
             let memory = format_size(machine.memory_bytes);
@@ -49,9 +55,6 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
             }
         }
         has_failed = result.is_err();
-        if compression {
-            lock_agent_code(machine.memory_bytes).await;
-        }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = swap_changes.wait_for_event() => {}

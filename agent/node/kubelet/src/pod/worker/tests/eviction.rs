@@ -22,7 +22,7 @@ fn simulate_resource(
     signal: EvictionSignal,
     used: impl Fn(&FakeRuntime) -> u64 + Send + Sync + 'static,
 ) {
-    let config = EvictionConfig::try_from(settings).unwrap();
+    let config = EvictionConfig::from_settings(settings, false).unwrap();
     let runtime = harness.runtime.clone();
     let unit = if signal.resource().is_in_bytes() { MIB } else { 1 };
     let read_signals = move |group| {
