@@ -31,7 +31,6 @@ fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     guest.run_successfully("touch /mnt/a /media/a /opt/a", MINUTE)?;
     // An editor that has started runs until the timeout. On the console, it would read the next command.
     guest.run_successfully("TERM=linux timeout 3 $EDITOR </dev/ptmx >/dev/null; [ $? = 124 ]", MINUTE)?;
-    check_pod_swap_can_be_disabled(&mut guest)?;
     check_failing_agent_is_reported(&mut guest)
 }
 
@@ -109,16 +108,6 @@ fn check_drivers_load(guest: &mut Guest) -> Result<()> {
         guest.run_successfully(command, 3 * MINUTE)?;
     }
     Ok(())
-}
-
-fn check_pod_swap_can_be_disabled(guest: &mut Guest) -> Result<()> {
-    let print_limit = "echo \"<$(</sys/fs/cgroup/bramble/kubepods/memory.swap.max)>\"";
-    assert_eq!(guest.run_successfully(print_limit, MINUTE)?.trim(), "<max>");
-    let disable_swap =
-        "(cd /etc/bramble && { echo 'pod_swap = false'; cat config.toml; } >new; mv new config.toml)";
-    guest.run_successfully(disable_swap, MINUTE)?;
-    guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
-    guest.wait_for_output(print_limit, "<0>", 2 * MINUTE).map(drop)
 }
 
 /// Starts the report again, as at a boot but without its delay, and returns it when it has the expected text.

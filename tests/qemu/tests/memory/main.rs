@@ -21,6 +21,7 @@ fn x86_card_compresses_idle_pods_and_evicts_a_leak() -> Result<()> {
         "check_limit_includes_compressed_pages",
         "check_only_the_leak_is_evicted",
         "check_swap_file_ends_swapping",
+        "check_setting_ends_swapping",
     ] {
         let result = guest.run_successfully(&format!("bash /root/steps.sh {step} </dev/null"), 15 * MINUTE);
         with_output_on_error(result, &mut guest, "journalctl -u bramble --no-pager | tail -n 40")?;

@@ -50,16 +50,17 @@ start_pods() {
   seq -f %0255g 65536 >$CONTROL/text
   {
     print_pod guaranteed 'limits: {cpu: 500m, memory: 64Mi}'
-    print_pod limited 'limits: {memory: 128Mi}'
+    print_pod limited 'limits: {memory: 368Mi}'
     for name in idle1 idle2 idle3 leak; do print_pod $name ''; done
   } | kubectl create --validate=false -f -
   kubectl wait --for=condition=Ready --timeout=10m pods --all
 }
 
+# Only the agent compresses a container with a limit. It begins with the largest container, so `limited` has to be that one.
 check_idle_pods_exceed_the_memory() {
   allocate guaranteed 2
-  allocate limited 7
-  for name in idle1 idle2 idle3; do allocate $name 20; done
+  allocate limited 22
+  for name in idle1 idle2 idle3; do allocate $name 15; done
   [ "$(kubectl get pods | grep -c Running)" = 6 ]
   [ "$(swap_mib guaranteed)" = 0 ]
 }
@@ -88,6 +89,12 @@ check_swap_file_ends_swapping() {
   wait_for_swap_limit 0
   swapoff $file
   wait_for_swap_limit max
+}
+
+check_setting_ends_swapping() {
+  sed -i '1i pod_swap = false' /etc/bramble/config.toml
+  systemctl restart bramble
+  wait_for_swap_limit 0
 }
 
 "$1"
