@@ -3,7 +3,8 @@
 # `run_part_a_b`. A part builds what it needs before its tests start, so it can run alone.
 
 PARTS=(search compare-api compare-controllers compare-ingress old-agent kube-crate volume-faults drills slow-nodes under-load
-  installers x86-cards x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
+  installers container x86-cards x86-storage cgroup-v2 card-kernel pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2
+  release)
 
 # Filters of nextest. The parts slow-nodes, x86-cards and pi3-boot run what no other filter matches, so a new test is not lost.
 CI_CARD_TESTS='(binary_id(qemu::cluster) + binary_id(qemu::manual)) & test(/^x86_/) & not test(failed_card)'
@@ -113,6 +114,11 @@ run_part_installers() {
   tests/install/fresh-script --bin "$BRAMBLE_BIN" bookworm
   step "installers: the Debian package on a fresh Debian 12"
   tests/install/fresh-deb --bin "$BRAMBLE_BIN" bookworm
+}
+
+run_part_container() {
+  step "container: a card image from Podman"
+  tests/install/fresh-container --quick
 }
 
 # The boards whose images this run has built.

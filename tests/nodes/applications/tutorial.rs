@@ -71,6 +71,8 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
         deploy,
         add_https,
         add_item,
+        delete,
+        undelete,
         copy,
         list_volumes,
         back_up,
@@ -93,6 +95,10 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
     terminal.run(add_https);
     terminal.wait_for_output(read_list, "Shopping list");
     assert!(terminal.run(add_item).contains(LIST_ENTRY));
+
+    terminal.run(delete);
+    terminal.run(undelete);
+    terminal.wait_for_output(read_list, LIST_ENTRY);
 
     terminal.run(copy);
     let volumes = terminal.wait_for_output(list_volumes, " old");

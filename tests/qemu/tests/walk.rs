@@ -12,14 +12,14 @@ fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Reads the commands in the section about new Raspberry Pis: a list of lines for each `sh` block.
+/// Reads the commands in the sections about cards: a list of lines for each `sh` block.
 fn documented_command_blocks() -> Result<Vec<Vec<String>>> {
     let page = std::fs::read_to_string(repository_root().join("docs/get-started/install.md"))?;
     let section = page
         .split("\n## Three Raspberry Pis from scratch\n")
         .nth(1)
         .context("docs/get-started/install.md lacks the section about Raspberry Pis")?;
-    let section = section.split("\n## ").next().unwrap_or_default();
+    let section = section.split("\n## Install script\n").next().unwrap_or_default();
     let blocks = section.split("\n```sh\n").skip(1).filter_map(|rest| rest.split("\n```").next());
     Ok(blocks.map(|block| block.lines().map(str::to_owned).collect()).collect())
 }
@@ -59,7 +59,8 @@ fn write_cards(lines: &[String], directory: &Path, registry: &ImageRegistry) -> 
 #[ignore = "slow: hack/test --full"]
 fn documented_installation_works() -> Result<()> {
     let blocks = documented_command_blocks()?;
-    let [build, write, master, worker, usage] = &blocks[..] else {
+    // tests/install/fresh-container runs the first block.
+    let [_, master, worker, usage, build, write] = &blocks[..] else {
         anyhow::bail!(
             "docs/get-started/install.md has different commands from those that this test expects: {blocks:?}"
         )
