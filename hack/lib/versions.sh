@@ -9,6 +9,13 @@ WORKSPACE_PACKAGE='/^\[workspace.package\]/,/^$/'
 
 workspace_version() { sed -n "${WORKSPACE_PACKAGE}s/^version = \"\(.*\)\"/\1/p" "$REPO/Cargo.toml"; }
 
+# The options of `image-builder bundle` that add the notices of all releases so far.
+NOTICE_OPTIONS=()
+for notice in "$REPO"/image-builder/notices/*; do
+  # shellcheck disable=SC2034 # The scripts use it.
+  [ ! -e "$notice" ] || NOTICE_OPTIONS+=(--notice "$notice")
+done
+
 # package_suffix LAYER-DIRECTORY: prints `debDATE.HASH`, the day of the newest lock and a hash of all locked packages. It is the
 # same for all boards, because `kube-config upgrade --cluster` finds their bundles by one pattern.
 package_suffix() {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use boot_slots::{ByteRange, Slot};
 use clap::Args;
 use fatfs::Dir;
-use update_bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, ROOT_FILE_NAME, SigningKey};
+use update_bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, ROOT_FILE_NAME, ReleaseNotice, SigningKey};
 
 use crate::disk::boot_partition::{BootPartition, FileWindow, read_partition_table};
 use crate::host::atomic_file::create_temporary_file;
@@ -35,6 +35,10 @@ pub struct BundleArgs {
     /// The private key to sign with. `image-builder update-key` creates one.
     #[arg(long)]
     key: PathBuf,
+    /// A text that owners have to accept before an automatic update. Its name, such as 1.2.0.txt, is the release that made the
+    /// change. Can be repeated.
+    #[arg(long = "notice", value_name = "FILE")]
+    notices: Vec<PathBuf>,
     /// File to write. The default is the image's name with .update instead of .img.
     #[arg(long, short)]
     output: Option<PathBuf>,
@@ -54,7 +58,8 @@ pub struct UpdateKeyArgs {
 pub fn create_bundle_file(args: &BundleArgs) -> Result<()> {
     let key = read_signing_key(&args.key)?;
     let output = args.output.clone().unwrap_or_else(|| args.image.with_extension("update"));
-    let info = BundleInfo { board: &args.board, arch: &args.arch, version: &args.version };
+    let notices = args.notices.iter().map(|path| read_notice(path)).collect::<Result<Vec<_>>>()?;
+    let info = BundleInfo { board: &args.board, arch: &args.arch, version: &args.version, notices: &notices };
     let manifest = write_bundle_of_image(&args.image, &info, &key, &output)?;
     println!(
         "{}: version {} for {}, {} files",
@@ -64,6 +69,18 @@ pub fn create_bundle_file(args: &BundleArgs) -> Result<()> {
         manifest.files.len()
     );
     Ok(())
+}
+
+fn read_notice(path: &Path) -> Result<ReleaseNotice> {
+    let display_path = || path.display().to_string();
+    let text = text_file::read_text(path).with_context(display_path)?;
+    ensure!(!text.trim().is_empty(), "{}: the notice has no text", path.display());
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let version = name
+        .strip_suffix(".txt")
+        .context("the name of a notice ends with .txt")
+        .with_context(display_path)?;
+    Ok(ReleaseNotice { version: version.to_owned(), text: text.replace("\r\n", "\n") })
 }
 
 fn read_signing_key(path: &Path) -> Result<SigningKey> {
@@ -111,6 +128,7 @@ pub struct BundleInfo<'a> {
     /// Debian's name of the architecture.
     pub arch: &'a str,
     pub version: &'a str,
+    pub notices: &'a [ReleaseNotice],
 }
 
 /// Writes the bundle of an image to `output`. The file appears when it is complete.
@@ -135,6 +153,9 @@ pub fn write_bundle_of_image(
     collect_file_paths(&boot_directory, "", 0, &mut paths)?;
     paths.sort();
     let mut files = Vec::new();
+    for notice in info.notices {
+        files.push(update_bundle::describe_file(&notice.file_name(), notice.text.as_bytes())?);
+    }
     for path in &paths {
         files.push(update_bundle::describe_file(&format!("boot/{path}"), boot_directory.open_file(path)?)?);
     }
@@ -152,6 +173,9 @@ pub fn write_bundle_of_image(
         &manifest,
         key,
         |entry: &BundleFile| -> io::Result<Box<dyn Read + '_>> {
+            if let Some(notice) = info.notices.iter().find(|notice| notice.file_name() == entry.name) {
+                return Ok(Box::new(notice.text.as_bytes()));
+            }
             Ok(match entry.boot_path() {
                 Some(path) => Box::new(boot_directory.open_file(path)?),
                 None => Box::new(CardRangeReader { card: &card, range: root }),
@@ -244,11 +268,37 @@ mod tests {
     }
 
     #[test]
+    fn notice_is_a_signed_file_that_every_reader_accepts() {
+        let directory = tempfile::tempdir().unwrap();
+        let (image, output) =
+            (test_card::write_test_image(directory.path()), directory.path().join("x.update"));
+        let (key, _) = SigningKey::generate().unwrap();
+        let mut keys = update_bundle::TrustedKeys::default();
+        keys.add_pem("test", &key.public_key_pem()).unwrap();
+        let write = |name: &str, text: &str| {
+            fs::write(directory.path().join(name), text).unwrap();
+            let notices = [read_notice(&directory.path().join(name))?];
+            let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.3.0", notices: &notices };
+            write_bundle_of_image(&image, &info, &key, &output)
+        };
+        for (name, text) in
+            [("0.2.0.md", "a"), ("notes.txt", "a"), ("0.2.0.txt", " \n"), ("0.2.0.txt", &"a".repeat(40_000))]
+        {
+            assert!(write(name, text).is_err(), "{name}");
+        }
+        write("0.2.0.txt", "\u{feff}a\r\nb\r\n").unwrap();
+        let bundle = fs::read(&output).unwrap();
+        let (_, notices) = update_bundle::read_signed_head(bundle.as_slice(), &keys).unwrap();
+        assert_eq!(notices, [ReleaseNotice { version: "0.2.0".into(), text: "a\nb\n".into() }]);
+        update_bundle::read_bundle(bundle.as_slice(), &keys, &mut FileCollector::default()).unwrap();
+    }
+
+    #[test]
     fn bundle_has_the_files_of_slot_a() {
         let directory = tempfile::tempdir().unwrap();
         let image = test_card::write_test_image(directory.path());
         let (key, _) = SigningKey::generate().unwrap();
-        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0" };
+        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0", notices: &[] };
         let output = directory.path().join("x.update");
         write_bundle_of_image(&image, &info, &key, &output).unwrap();
         let first_bundle = fs::read(&output).unwrap();
@@ -272,7 +322,7 @@ mod tests {
         let image = directory.path().join("x.img");
         fs::write(&image, [0; 1024]).unwrap();
         let (key, _) = SigningKey::generate().unwrap();
-        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0" };
+        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0", notices: &[] };
         let error = write_bundle_of_image(&image, &info, &key, &directory.path().join("y")).unwrap_err();
         assert!(format!("{error:#}").contains("partition table"), "{error:#}");
         assert!(!directory.path().join("y").exists());

@@ -50,7 +50,7 @@ mod tests {
         let image = crate::disk::test_card::write_test_image(directory.path());
         let (key, _) = update_bundle::SigningKey::generate().unwrap();
         let (bundle, output) = (directory.path().join("x.update"), directory.path().join("index"));
-        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0" };
+        let info = BundleInfo { board: "rpi-3", arch: "arm64", version: "0.2.0", notices: &[] };
         write_bundle_of_image(&image, &info, &key, &bundle).unwrap();
         let args = UpdateIndexArgs { bundles: vec![bundle.clone(), image], output: output.clone() };
         assert!(write_update_index(&args).is_err() && !output.exists(), "an image is not a bundle");

@@ -368,13 +368,32 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     wait_until_window_reaches(&mut master, "node1")?;
     master.wait_for_reboot(10 * MINUTE)?;
     let message = format!("Version {version} was installed on node1, node2. A backup was made first");
-    println!("{}", master.wait_for_output(SHOW_WINDOW, &message, 10 * MINUTE)?);
+    println!("{}", master.wait_for_output(SHOW_WINDOW, &message, 15 * MINUTE)?);
     for guest in [&mut worker, &mut master] {
         wait_until_slot_b_is_good(guest)?;
     }
     while !notifications.recv_timeout(3 * MINUTE).context("the result was not sent")?.contains(&message) {}
     wait_for_scheduled_backup(&mut master)?;
-    master.wait_for_output("kube-config upgrade --window off", "window: off", MINUTE).map(drop)
+    master.wait_for_output("kube-config upgrade --window off", "window: off", MINUTE)?;
+    check_requested_fall_back(&mut master, &mut worker)
+}
+
+/// Sends the request of a leader that has found a broken application. The leader would wait for a quarter of an hour first.
+fn check_requested_fall_back(master: &mut Guest, worker: &mut Guest) -> Result<()> {
+    let show = |name| {
+        format!(r"kubectl get node node2 -o 'jsonpath={{.metadata.annotations.bramble\.io/{name}}}'; echo")
+    };
+    let upgrade = master.wait_for_json(&show("upgrade"), MINUTE, |_| true)?;
+    let request = serde_json::json!({"id": upgrade["id"], "reason": "The shop is down."});
+    master.run_successfully(
+        &format!("kubectl annotate node node2 'bramble.io/upgrade-fall-back={request}'"),
+        MINUTE,
+    )?;
+    worker.wait_for_reboot(5 * MINUTE)?;
+    worker.wait_for_json("kube-config upgrade --status --json", 10 * MINUTE, |status| {
+        status["slots"][0]["running"] == true && status["slots"][0]["state"] == "good"
+    })?;
+    master.wait_for_output(&show("upgrade-result"), "rolled back. The shop is down.", MINUTE).map(drop)
 }
 
 /// The health check of the trial fails at once, because a drop-in leads it to a socket without an agent.

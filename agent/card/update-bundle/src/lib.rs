@@ -15,6 +15,7 @@
 mod index;
 mod keys;
 mod manifest;
+mod notice;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -27,8 +28,9 @@ pub use index::{
 };
 pub use keys::{SigningKey, TrustedKeys, UpdateKeyError};
 pub use manifest::{BundleFile, BundleManifest, MANIFEST_FORMAT, ManifestError, ROOT_FILE_NAME};
+pub use notice::ReleaseNotice;
 pub use reader::{
-    BundleReadError, BundleSink, MAX_BUNDLE_HEAD_SIZE, read_bundle, read_signed_manifest,
+    BundleReadError, BundleSink, MAX_BUNDLE_HEAD_SIZE, read_bundle, read_signed_head, read_signed_manifest,
     read_unverified_manifest,
 };
 pub use version::SystemVersion;

@@ -7,11 +7,12 @@ use tar::{Archive, Entries, Entry, EntryType};
 
 use crate::keys::TrustedKeys;
 use crate::manifest::{BundleFile, BundleManifest, ManifestError};
+use crate::notice::{MAX_NOTICES_SIZE, ReleaseNotice, list_notice_files};
 
 const MAX_MANIFEST_SIZE: u64 = 256 * 1024;
 const MAX_SIGNATURE_SIZE: u64 = 64;
-/// The manifest and its signature are within this many bytes at the start of a bundle, with their tar headers.
-pub const MAX_BUNDLE_HEAD_SIZE: usize = MAX_MANIFEST_SIZE as usize + 3 * 512;
+/// The manifest, its signature and the notices are within this many bytes at the start of a bundle, with their tar headers.
+pub const MAX_BUNDLE_HEAD_SIZE: usize = (MAX_MANIFEST_SIZE + MAX_NOTICES_SIZE) as usize + 3 * 512;
 /// Bytes per call of [`BundleSink::write_chunk`]. Cards are fastest with large aligned writes, and nodes have
 /// little memory.
 const CHUNK_SIZE: usize = 1 << 20;
@@ -96,6 +97,33 @@ pub fn read_bundle<S: BundleSink>(
 /// If it is not a bundle, or is not signed by one of `keys`.
 pub fn read_signed_manifest(input: impl Read, keys: &TrustedKeys) -> Result<BundleManifest, BundleReadError> {
     read_and_verify_manifest(&mut raw_entries(&mut Archive::new(input))?, keys)
+}
+
+/// Reads the manifest and the notices of a bundle.
+///
+/// # Errors
+/// If it is not a bundle, is not signed by one of `keys`, or a notice was changed or removed.
+pub fn read_signed_head(
+    input: impl Read,
+    keys: &TrustedKeys,
+) -> Result<(BundleManifest, Vec<ReleaseNotice>), BundleReadError> {
+    let mut archive = Archive::new(input);
+    let mut entries = raw_entries(&mut archive)?;
+    let manifest = read_and_verify_manifest(&mut entries, keys)?;
+    let mut notices = Vec::new();
+    for (version, file) in list_notice_files(&manifest)? {
+        let bytes =
+            read_entry(next_entry(&mut entries, &file.name, "a notice is missing")?, MAX_NOTICES_SIZE)?;
+        if hex::encode(ring::digest::digest(&SHA256, &bytes)) != file.sha256 {
+            let why = "its checksum is not the one that was signed";
+            return Err(BundleReadError::Damaged { name: file.name.clone(), why });
+        }
+        notices.push(ReleaseNotice {
+            version: version.to_owned(),
+            text: String::from_utf8_lossy(&bytes).into_owned(),
+        });
+    }
+    Ok((manifest, notices))
 }
 
 /// Reads the manifest without checking its signature. Only for bundles that the caller has built.

@@ -6,6 +6,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::keys::SigningKey;
 use crate::manifest::{BundleFile, BundleManifest, ManifestError};
+use crate::notice::list_notice_files;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BundleWriteError {
@@ -53,6 +54,7 @@ pub fn write_bundle<R: Read>(
 ) -> Result<(), BundleWriteError> {
     let manifest_json = serde_json::to_vec_pretty(manifest)?;
     BundleManifest::parse(&manifest_json)?;
+    list_notice_files(manifest)?;
     // Nodes create a file when its first byte arrives, and would fail when they read it back.
     if let Some(file) = manifest.files.iter().find(|file| file.size == 0) {
         let why = "it is empty, and nodes cannot install empty files";

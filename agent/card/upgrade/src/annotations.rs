@@ -15,6 +15,8 @@ use serde_json::{Value, json};
 pub const UPGRADE_REQUEST_ANNOTATION: &str = "bramble.io/upgrade";
 /// The annotation with an [`UpgradeStatus`].
 pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
+/// The annotation with a [`FallBackRequest`]. It is separate from the request, which the previous system has to find unchanged.
+pub const FALL_BACK_ANNOTATION: &str = "bramble.io/upgrade-fall-back";
 /// The annotation that marks a node as cordoned for its upgrade. A node that a user cordoned does not have
 /// it, and stays cordoned after the upgrade.
 pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
@@ -68,6 +70,14 @@ pub struct UpgradeRequest {
     /// Accept a bundle that is older than the running system.
     #[serde(default)]
     pub allow_older: bool,
+}
+
+/// Asks a node that has completed an upgrade to boot its previous system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FallBackRequest {
+    /// The ID of that upgrade.
+    pub id: String,
+    pub reason: String,
 }
 
 /// The progress of a node's upgrade.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use update_bundle::{
     BundleManifest, BundleReadError, MAX_BUNDLE_HEAD_SIZE, MAX_INDEX_SIZE, ManifestError,
-    PUBLISHER_INDEX_FILE, TrustedKeys, UpdateIndex, UpdateIndexError,
+    PUBLISHER_INDEX_FILE, ReleaseNotice, TrustedKeys, UpdateIndex, UpdateIndexError,
 };
 
 use crate::source::{BundleSourceError, is_web_address, read_head};
@@ -17,6 +17,8 @@ pub struct AvailableUpdate {
     /// A file or an http(s) address.
     pub location: String,
     pub manifest: BundleManifest,
+    /// The notices of the releases after the system's version.
+    pub notices: Vec<ReleaseNotice>,
     /// A still newer version in the index, whose key or format this system does not know.
     pub skipped_version: Option<String>,
 }
@@ -118,8 +120,8 @@ impl ReleaseCatalog {
         let mut newest_skipped = None;
         for entry in self.index.upgrades_for(board, running_version) {
             let location = resolve_location(&self.location, &entry.url)?;
-            let manifest = match fetch_manifest(&location, keys).await {
-                Ok(manifest) => manifest,
+            let (manifest, mut notices) = match fetch_head(&location, keys).await {
+                Ok(head) => head,
                 Err(error) if has_unknown_key_or_format(&error) => {
                     newest_skipped.get_or_insert((&entry.version, error));
                     continue;
@@ -136,7 +138,8 @@ impl ReleaseCatalog {
             let skipped_version = newest_skipped
                 .map(|(version, _)| version.clone())
                 .filter(|version| *version != entry.version);
-            return Ok(Some(AvailableUpdate { location, manifest, skipped_version }));
+            notices.retain(|notice| notice.concerns(running_version));
+            return Ok(Some(AvailableUpdate { location, manifest, notices, skipped_version }));
         }
         newest_skipped.map_or(Ok(None), |(_, error)| Err(error))
     }
@@ -153,21 +156,21 @@ fn has_unknown_key_or_format(error: &ReleaseLookupError) -> bool {
     )
 }
 
-/// Reads the start of a bundle, and returns its manifest if one of the keys signed it. A file that is too
+/// Reads the start of a bundle, and returns its manifest and notices if one of the keys signed it. A file that is too
 /// short, as after an interrupted copy, is refused here, before a node is drained for it.
-pub(crate) async fn fetch_manifest(
+pub(crate) async fn fetch_head(
     location: &str,
     keys: &TrustedKeys,
-) -> Result<BundleManifest, ReleaseLookupError> {
+) -> Result<(BundleManifest, Vec<ReleaseNotice>), ReleaseLookupError> {
     let head = read_head(location, MAX_BUNDLE_HEAD_SIZE).await.map_err(ReleaseLookupError::ReadBundle)?;
-    let manifest = update_bundle::read_signed_manifest(head.as_slice(), keys)
+    let (manifest, notices) = update_bundle::read_signed_head(head.as_slice(), keys)
         .map_err(|source| ReleaseLookupError::InvalidBundle { location: location.to_owned(), source })?;
     if !is_web_address(location)
         && tokio::fs::metadata(location).await.is_ok_and(|file| file.len() < manifest.total_size())
     {
         return Err(ReleaseLookupError::IncompleteBundle(location.to_owned()));
     }
-    Ok(manifest)
+    Ok((manifest, notices))
 }
 
 /// Resolves the address of an index entry. An index on a server cannot name a file of this node, because

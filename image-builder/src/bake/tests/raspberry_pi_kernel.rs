@@ -256,7 +256,7 @@ fn cards_have_nothing_that_is_written_for_the_kernel_of_debian() {
         let has_module = |name: &str| card.root.iter().any(|(path, _)| path.contains(&format!("/{name}.ko")));
         assert!(["ipv6", "nf_tables", "aes_generic", "raspberrypi-hwmon"].into_iter().all(has_module));
         assert!(!["rose", "bramble-rpi-power"].into_iter().any(has_module));
-        let info = BundleInfo { board, arch: "arm64", version: "1.2" };
+        let info = BundleInfo { board, arch: "arm64", version: "1.2", notices: &[] };
         let key = update_bundle::SigningKey::generate().unwrap().0;
         let manifest = write_bundle_of_image(&image, &info, &key, &project.files.path("update")).unwrap();
         assert!(manifest.files.len() > OVERLAY_COUNT);

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use agent_socket::ProgressReporter;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use update_bundle::{BundleManifest, SystemVersion, TrustedKeys};
+use update_bundle::{BundleManifest, ReleaseNotice, SystemVersion, TrustedKeys};
 
-use crate::releases::{ReleaseCatalog, ReleaseLookupError, fetch_manifest};
+use crate::releases::{ReleaseCatalog, ReleaseLookupError, fetch_head};
 use crate::source::{is_web_address, location_for_board};
 
 /// Where the bundles for a cluster come from.
@@ -44,6 +44,8 @@ pub(crate) enum NodeTarget {
         /// A file of the local node, or an http(s) address.
         location: String,
         bundle_id: String,
+        /// Only a release from an index has notices, because the owner has not chosen it.
+        notices: Vec<ReleaseNotice>,
     },
     /// The index has no newer release for the node.
     UpToDate,
@@ -106,11 +108,11 @@ pub(crate) async fn select_targets(
         let name = node.name_any();
         let target = if is_web_address(location) {
             // The node replaces `{board}` and checks the bundle, or reports that it has no card.
-            NodeTarget::Install { location: location.clone(), bundle_id: id.clone() }
+            NodeTarget::Install { location: location.clone(), bundle_id: id.clone(), notices: Vec::new() }
         } else if let Some(system) = ReportedSystem::of_node(node) {
             let location = location_for_board(location, system.board);
             validate_local_bundle(&location, &name, system, keys, allow_older).await?;
-            NodeTarget::Install { location, bundle_id: id.clone() }
+            NodeTarget::Install { location, bundle_id: id.clone(), notices: Vec::new() }
         } else {
             NodeTarget::NoCard
         };
@@ -127,7 +129,7 @@ async fn validate_local_bundle(
     keys: &TrustedKeys,
     allow_older: bool,
 ) -> Result<(), BundleSelectionError> {
-    let manifest = fetch_manifest(location, keys).await?;
+    let (manifest, _) = fetch_head(location, keys).await?;
     let (node, location) = (node.to_owned(), location.to_owned());
     if manifest.board != system.board {
         let board = system.board.to_owned();
@@ -166,7 +168,11 @@ async fn select_from_index(
         let target = if let Some(update) = catalog.find_update(board, version, keys).await? {
             progress.report(format!("{subject}: from {version} to {}", update.manifest.version));
             update.describe_skipped_version().into_iter().for_each(|line| progress.report(line));
-            NodeTarget::Install { bundle_id: bundle_id(&update.manifest), location: update.location }
+            NodeTarget::Install {
+                bundle_id: bundle_id(&update.manifest),
+                location: update.location,
+                notices: update.notices,
+            }
         } else {
             progress.report(format!("{subject}: {version} is up to date"));
             NodeTarget::UpToDate

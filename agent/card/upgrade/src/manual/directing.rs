@@ -20,7 +20,7 @@ use super::record::{ManualUpgrade, ManualUpgradeResult};
 use super::request::ensure_no_other_upgrade;
 use crate::annotations::UPGRADE_STOP_ANNOTATION;
 use crate::cluster_upgrade::{ClusterUpgradeError, list_nodes, patch_node};
-use crate::releases::fetch_manifest;
+use crate::releases::fetch_head;
 use crate::source::is_web_address;
 use crate::window::decisions::{UpdateEnd, find_risks};
 use crate::window::director::{MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode};
@@ -219,7 +219,7 @@ impl<H: UpdateHost> UpdateMode for ManualMode<'_, H> {
         let directory = self.upgrade.keys_directory.clone();
         let keys = sys::run_blocking(move || TrustedKeys::load_directory(&directory)).await;
         let keys = keys.map_err(|error| format_error_chain(&error))?;
-        fetch_manifest(location, &keys).await.map_err(|error| format_error_chain(&error))?;
+        fetch_head(location, &keys).await.map_err(|error| format_error_chain(&error))?;
         let own_node = nodes.iter().find(|node| node.name_any() == self.host.node_name());
         let address = own_node.and_then(|node| ready_node_addresses(node).next()?.parse().ok());
         let server =

@@ -8,7 +8,7 @@ use api_client::ApiClient;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use update_bundle::TrustedKeys;
+use update_bundle::{ReleaseNotice, TrustedKeys};
 
 use super::outcome::ClusterUpgradeOutcome;
 use super::record::ManualUpgrade;
@@ -21,7 +21,7 @@ use crate::cluster_upgrade::{
 use crate::source::is_web_address;
 use crate::window::decisions::find_risks;
 use crate::window::director::{MAX_TIME_TO_FIRST_NODE, list_node_states, plan_node_updates};
-use crate::window::record::{NodeUpdate, RunningUpdate, UpdateWindowRecord};
+use crate::window::record::{NodeUpdate, RunningUpdate, UpdateWindowRecord, list_notices};
 
 #[derive(Clone, Debug)]
 pub struct ManualUpgradeOptions {
@@ -94,6 +94,7 @@ impl ManualUpgradeOptions {
             deadline: now + MAX_TIME_TO_FIRST_NODE,
             requested_nodes,
             allow_older: self.allow_older,
+            fall_back_cause: None,
         };
         let upgrade = ManualUpgrade {
             id: rand::random(),
@@ -148,6 +149,11 @@ fn add_unfinished_requests(updates: &mut BTreeMap<String, NodeUpdate>, nodes: &[
 }
 
 impl ManualUpgrade {
+    /// Only a new plan has notices.
+    pub fn list_notices(&self) -> Vec<&ReleaseNotice> {
+        list_notices(&self.update.nodes)
+    }
+
     /// Asks the agent of the directing node to start now.
     pub async fn submit(&self, client: &ApiClient, now: Timestamp) -> Result<(), ClusterUpgradeError> {
         loop {

@@ -18,8 +18,9 @@ use sys::format_error_chain;
 use tokio::process::Command;
 
 use crate::annotations::{
-    FALL_BACK_REASON, ROLLBACK_REASON, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
-    UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, parse_annotation,
+    FALL_BACK_ANNOTATION, FALL_BACK_REASON, FallBackRequest, ROLLBACK_REASON, UPGRADE_REQUEST_ANNOTATION,
+    UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch,
+    decide_upgrade_action, parse_annotation,
 };
 use crate::host::{RebootError, reboot_machine};
 use crate::node_card::{read_boot_status, runs_from_card};
@@ -93,7 +94,9 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
         let Some(mut request) = parse_annotation::<UpgradeRequest>(node, UPGRADE_REQUEST_ANNOTATION) else {
             return Ok(false);
         };
-        if self.completed_request_id.as_ref() == Some(&request.id) {
+        let fall_back = parse_annotation::<FallBackRequest>(node, FALL_BACK_ANNOTATION)
+            .filter(|fall_back| fall_back.id == request.id);
+        if self.completed_request_id.as_ref() == Some(&request.id) && fall_back.is_none() {
             return Ok(false);
         }
         let status = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
@@ -125,6 +128,24 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
         };
         match decide_upgrade_action(&request, status.as_ref(), &boot_state) {
             UpgradeAction::Nothing => {
+                if let Some(FallBackRequest { reason, .. }) = fall_back {
+                    tracing::warn!(reason, "returning to previous system");
+                    let result = run_upgrade_command(&["--fall-back"]).await;
+                    // The status precedes the reboot. Otherwise an older leader could take the upgrade for a success.
+                    let status = match &result {
+                        Ok(()) => rollback_status(format!("{ROLLBACK_REASON}. {reason}")),
+                        Err(error) => status_with(UpgradeProgress::Failed(format_error_chain(error))),
+                    };
+                    self.report_status(&request, status).await?;
+                    if result.is_ok()
+                        && let Err(error) = sys::run_blocking(reboot_machine).await
+                    {
+                        tracing::error!(
+                            error = format_error_chain(&error),
+                            "cannot reboot into previous system"
+                        );
+                    }
+                }
                 self.completed_request_id = Some(request.id);
                 Ok(false)
             }
@@ -178,14 +199,16 @@ fn new_status(
 
 /// Runs `kube-config upgrade` and then reboots.
 async fn install_upgrade(request: &UpgradeRequest) -> Result<(), InstallCommandError> {
-    let program = std::env::current_exe()?;
-    let mut command = Command::new(program);
-    command.args(["kube-config", "upgrade", "--no-reboot", "--die-with-parent"]);
-    if request.allow_older {
-        command.arg("--allow-older");
-    }
+    let mut arguments = Vec::from_iter(request.allow_older.then_some("--allow-older"));
     // After `--` the address cannot be taken for an option.
-    command.args(["--", &request.from]);
+    arguments.extend(["--", &request.from]);
+    run_upgrade_command(&arguments).await?;
+    Ok(sys::run_blocking(reboot_machine).await?)
+}
+
+async fn run_upgrade_command(arguments: &[&str]) -> Result<(), InstallCommandError> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["kube-config", "upgrade", "--no-reboot", "--die-with-parent"]).args(arguments);
     // The command must also end when this node's services stop.
     command.kill_on_drop(true);
     let output = command.output().await?;
@@ -195,5 +218,5 @@ async fn install_upgrade(request: &UpgradeRequest) -> Result<(), InstallCommandE
         let start = text.char_indices().nth_back(MAX_ERROR_CHARACTERS - 1).map_or(0, |(offset, _)| offset);
         return Err(InstallCommandError::Failed(text[start..].trim_start_matches("error: ").to_owned()));
     }
-    Ok(sys::run_blocking(reboot_machine).await?)
+    Ok(())
 }

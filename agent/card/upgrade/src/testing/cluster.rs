@@ -121,6 +121,21 @@ async fn patch_node(
         let node = nodes.get_mut(&name).unwrap();
         node["spec"] = patch["spec"].clone();
     }
+    if let Some(request) = patch["metadata"]["annotations"][FALL_BACK_ANNOTATION].as_str() {
+        let FallBackRequest { id, .. } = serde_json::from_str(request).unwrap();
+        cluster.requests.lock().push((format!("{name}-back"), String::new()));
+        let answer = cluster.answers.lock().get(&name).cloned();
+        if answer.is_none() {
+            cluster.nodes.lock().get_mut(&name).unwrap()["status"]["nodeInfo"]["osImage"] =
+                "Bramble 0.1.0 (rpi-3)".into();
+        }
+        let request = UpgradeRequest { id, from: String::new(), uncordon: false, allow_older: false };
+        cluster.set_request(
+            &name,
+            &request,
+            answer.unwrap_or(UpgradeProgress::Failed(ROLLBACK_REASON.into())),
+        );
+    }
     if let Some(request) = patch["metadata"]["annotations"][UPGRADE_REQUEST_ANNOTATION].as_str() {
         let request: UpgradeRequest = serde_json::from_str(request).unwrap();
         cluster.requests.lock().push((name.clone(), request.from.clone()));

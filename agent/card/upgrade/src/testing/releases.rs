@@ -7,7 +7,8 @@ use axum::response::Redirect;
 use axum::routing::get;
 use http::StatusCode;
 use update_bundle::{
-    BundleManifest, INDEX_FILE_NAME, MANIFEST_FORMAT, SigningKey, TrustedKeys, UpdateIndex, UpdateIndexEntry,
+    BundleManifest, INDEX_FILE_NAME, MANIFEST_FORMAT, ReleaseNotice, SigningKey, TrustedKeys, UpdateIndex,
+    UpdateIndexEntry,
 };
 
 pub(crate) struct TestReleases {
@@ -15,6 +16,8 @@ pub(crate) struct TestReleases {
     pub(crate) signing_key: SigningKey,
     /// The keys of the nodes.
     pub(crate) keys: TrustedKeys,
+    /// The next bundles have these notices.
+    pub(crate) notices: Vec<ReleaseNotice>,
     directory: tempfile::TempDir,
     base_url: String,
     entries: Vec<UpdateIndexEntry>,
@@ -39,7 +42,7 @@ impl TestReleases {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base_url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, router).into_future());
-        Self { signing_key, keys, directory, base_url, entries: Vec::new() }
+        Self { signing_key, keys, notices: Vec::new(), directory, base_url, entries: Vec::new() }
     }
 
     pub(crate) fn url(&self, name: &str) -> String {
@@ -53,16 +56,23 @@ impl TestReleases {
     /// Writes `bramble-BOARD-VERSION.update`, and lists it in the index.
     pub(crate) fn publish(&mut self, board: &str, version: &str) {
         let root = format!("{board} {version}\n").repeat(60_000);
-        let content =
-            |name: &str| if name == "root.squashfs" { root.as_bytes() } else { &b"bramble.slot=a"[..] };
-        let files = ["boot/cmdline.txt", "root.squashfs"]
-            .map(|name| update_bundle::describe_file(name, content(name)).unwrap());
+        let content = |name: &str| match self.notices.iter().find(|notice| notice.file_name() == name) {
+            Some(notice) => notice.text.as_bytes(),
+            None if name == "root.squashfs" => root.as_bytes(),
+            None => &b"bramble.slot=a"[..],
+        };
+        let names = self
+            .notices
+            .iter()
+            .map(ReleaseNotice::file_name)
+            .chain(["boot/cmdline.txt", "root.squashfs"].map(String::from));
+        let files = names.map(|name| update_bundle::describe_file(&name, content(&name)).unwrap()).collect();
         let manifest = BundleManifest {
             format: MANIFEST_FORMAT.to_owned(),
             version: version.to_owned(),
             board: board.to_owned(),
             arch: "arm64".to_owned(),
-            files: files.into(),
+            files,
         };
         let name = format!("bramble-{board}-{version}.update");
         let output = File::create(self.path(&name)).unwrap();

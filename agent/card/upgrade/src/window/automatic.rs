@@ -12,8 +12,13 @@ use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
 use super::decisions::{NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete};
-use super::director::{MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode, plan_node_updates};
-use super::record::{NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord};
+use super::director::{
+    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode, plan_node_updates,
+};
+use super::fall_back::ApplicationVerdict;
+use super::record::{
+    NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord, list_notices,
+};
 use super::result::{UpdateOutcome, UpdateResult};
 use crate::cluster_upgrade::targets::select_targets;
 use crate::cluster_upgrade::{BundleSelectionError, ClusterUpdateSource};
@@ -27,7 +32,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         if let Some(update) = record.state.running.clone() {
             return self.continue_update(client, record, update, &nodes).await;
         }
-        self.last_step = None;
+        (self.last_step, self.last_check) = (None, None);
         let old_state = record.state.clone();
         if let Some(window_start) = record.unused_window(self.host.now()) {
             self.begin_update(&mut record, window_start, &nodes).await;
@@ -38,7 +43,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         if record.state == old_state { Ok(()) } else { record.write(client).await }
     }
 
-    /// A failed lookup, a risk and a failed backup leave the window unused, so that the next step tries again.
+    /// A failed lookup, a notice, a risk and a failed backup leave the window unused, so that the next step tries again.
     async fn begin_update(&self, record: &mut UpdateWindowRecord, window_start: Timestamp, nodes: &[Node]) {
         let index = record.settings.as_ref().and_then(|settings| settings.index.clone());
         let lookup = async {
@@ -71,6 +76,17 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
             record.state.used_window = Some(window_start);
             return self.set_result(record, end, &updates, nodes);
         }
+        let mut notices = list_notices(&updates);
+        notices.retain(|notice| !record.state.agreed_notices.contains(&notice.version));
+        if !notices.is_empty() {
+            let end = UpdateEnd::HeldBack("Its publisher asks you to read a notice first.".to_owned());
+            let result = UpdateResult {
+                detail: notices.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+                notices: notices.iter().map(|notice| notice.version.clone()).collect(),
+                ..end.into_result(&updates, nodes, self.host.now())
+            };
+            return self.store_result(record, result);
+        }
         let problems = self.host.list_problems().await;
         let stopped =
             record.state.stopped.as_ref().filter(|stopped| {
@@ -96,6 +112,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
                     deadline: window_start + MAX_TIME_TO_FIRST_NODE,
                     requested_nodes: BTreeSet::new(),
                     allow_older: false,
+                    fall_back_cause: None,
                 });
             }
             Err(error) => self.set_result(record, UpdateEnd::BackupFailed { error }, &updates, nodes),
@@ -110,26 +127,52 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         nodes: &[Node],
     ) -> Result<(), UpdateWindowError> {
         let mut mode = AutomaticMode { host: self.host, client, record };
-        let Some(end) = self.advance(client, &mut mode, update.clone(), nodes).await? else { return Ok(()) };
-        let mut record = mode.record;
-        let failed_node = match &end {
-            UpdateEnd::NodeFailed {
-                node, failure: NodeFailure::RolledBack | NodeFailure::TimedOut, ..
-            } => Some(node.clone()),
-            _ => None,
+        let (result, failed_node) = if update.fall_back_cause.is_some() {
+            let result = self.advance_fall_back(client, &mut mode, update.clone(), nodes).await?;
+            let Some(result) = result else { return Ok(()) };
+            (result, None)
+        } else {
+            let verdict = self.check_applications(&update, nodes, mode.is_cancelled()).await;
+            match verdict {
+                ApplicationVerdict::Wait => return Ok(()),
+                ApplicationVerdict::FallBack(cause) => {
+                    self.host.report_progress(&format!("falling back. {cause}"));
+                    let deadline = self.host.now() + MAX_TIME_BETWEEN_NODES;
+                    return mode
+                        .save(RunningUpdate { fall_back_cause: Some(cause), deadline, ..update })
+                        .await;
+                }
+                ApplicationVerdict::Continue | ApplicationVerdict::EndUnconfirmed => {}
+            }
+            let Some(end) = self.advance(client, &mut mode, update.clone(), nodes).await? else {
+                return Ok(());
+            };
+            let failed_node = match &end {
+                UpdateEnd::NodeFailed {
+                    node,
+                    failure: NodeFailure::RolledBack | NodeFailure::TimedOut,
+                    ..
+                } => Some(node.clone()),
+                _ => None,
+            };
+            let mut result = end.into_result(&update.nodes, nodes, self.host.now());
+            if verdict == ApplicationVerdict::EndUnconfirmed {
+                result.message.push_str(" It is not known whether all applications work with this version.");
+            }
+            (result, failed_node)
         };
+        let mut record = mode.record;
         if update.current_node.is_some() {
             let versions = update.nodes.values().map(|update| update.new_version.clone()).collect();
             let stopped = StoppedUpdate { versions, earlier_problems: update.earlier_problems, failed_node };
-            record.state.stopped = (!matches!(end, UpdateEnd::Installed(_))).then_some(stopped);
+            record.state.stopped = (result.outcome != UpdateOutcome::Installed).then_some(stopped);
         }
         record.state.running = None;
         record.state.last_result = None;
-        self.set_result(&mut record, end, &update.nodes, nodes);
+        self.store_result(&mut record, result);
         record.write(client).await
     }
 
-    /// A repeated result keeps its first time, so that the cards get no write for each attempt.
     fn set_result(
         &self,
         record: &mut UpdateWindowRecord,
@@ -137,7 +180,11 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         updates: &BTreeMap<String, NodeUpdate>,
         nodes: &[Node],
     ) {
-        let result = end.into_result(updates, nodes, self.host.now());
+        self.store_result(record, end.into_result(updates, nodes, self.host.now()));
+    }
+
+    /// A repeated result keeps its first time, so that the cards get no write for each attempt.
+    fn store_result(&self, record: &mut UpdateWindowRecord, result: UpdateResult) {
         let last_result = record.state.last_result.clone();
         if last_result.is_none_or(|last| UpdateResult { time: result.time, ..last } != result) {
             self.host.report_progress(&result.message);

@@ -178,8 +178,7 @@ impl UpdateEnd {
         nodes: &[Node],
         time: Timestamp,
     ) -> UpdateResult {
-        let versions: BTreeSet<&str> = updates.values().map(|update| update.new_version.as_str()).collect();
-        let version = Vec::from_iter(versions).join(" and ");
+        let version = describe_new_versions(updates);
         let subject = format!("The automatic update to {version}");
         let (outcome, message, detail) = match self {
             Self::Installed(backup) => {
@@ -214,8 +213,20 @@ impl UpdateEnd {
             }
         };
         let old_versions = updates.iter().map(|(name, update)| (name.clone(), update.old_version.clone()));
-        UpdateResult { time, outcome, message, detail, old_versions: old_versions.collect() }
+        UpdateResult {
+            time,
+            outcome,
+            message,
+            detail,
+            old_versions: old_versions.collect(),
+            notices: Vec::new(),
+        }
     }
+}
+
+pub(super) fn describe_new_versions(updates: &BTreeMap<String, NodeUpdate>) -> String {
+    let versions: BTreeSet<&str> = updates.values().map(|update| update.new_version.as_str()).collect();
+    Vec::from_iter(versions).join(" and ")
 }
 
 fn describe_success(

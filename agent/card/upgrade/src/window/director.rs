@@ -1,6 +1,7 @@
 //! Leads an update from node to node, both in the weekly window and for `kube-config upgrade --cluster`.
 
 use std::collections::BTreeMap;
+use std::mem::Discriminant;
 use std::time::{Duration, Instant};
 
 use agent_socket::{ProblemList, ProgressReporter};
@@ -12,6 +13,7 @@ use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
 use super::decisions::{NodeFailure, UpdateAction, UpdateEnd, UpdateObservation, decide_update_action};
+use super::fall_back::ApplicationState;
 use super::record::{NodeUpdate, RunningUpdate, UpdateWindowError};
 use super::result::UpdateBackup;
 use crate::annotations::{
@@ -74,16 +76,18 @@ pub(crate) trait UpdateMode: Send {
     fn report(&mut self, line: String) -> impl Future<Output = ()> + Send;
 }
 
-/// Keeps only a timer. All other state is in the API, so a new director continues after a reboot or a power cut.
+/// Keeps only timers. All other state is in the API, so a new director continues after a reboot or a power cut.
 pub struct UpdateDirector<'a, H> {
     pub(super) host: &'a H,
     /// The last step of the running update, and since when this director has seen it.
     pub(super) last_step: Option<(UpgradeStep, Instant)>,
+    /// What the last check of the applications has found after a step, and since when.
+    pub(super) last_check: Option<((UpgradeStep, Discriminant<ApplicationState>), Instant)>,
 }
 
 impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
     pub fn new(host: &'a H) -> Self {
-        Self { host, last_step: None }
+        Self { host, last_step: None, last_check: None }
     }
 
     /// Takes the next step of a running update. Returns `None` until the update has ended.
@@ -104,7 +108,7 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
             }
         }
         let step = next_step(&states);
-        let step_age = self.measure_step_age(&step);
+        let step_age = measure_age(&mut self.last_step, step.clone(), self.host.monotonic_now());
         let may_be_next = matches!(step, UpgradeStep::Upgrade(_)) && update.is_settled_after(step_age);
         let pause = match &step {
             UpgradeStep::Upgrade(node) if !may_be_next => {
@@ -140,12 +144,16 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
             }
         }
     }
+}
 
-    fn measure_step_age(&mut self, step: &UpgradeStep) -> Duration {
-        let now = self.host.monotonic_now();
-        self.last_step.take_if(|(last_step, _)| last_step != step);
-        now - self.last_step.get_or_insert_with(|| (step.clone(), now)).1
-    }
+/// Returns for how long `timer` has had this value.
+pub(super) fn measure_age<T: PartialEq>(
+    timer: &mut Option<(T, Instant)>,
+    value: T,
+    now: Instant,
+) -> Duration {
+    timer.take_if(|(last_value, _)| *last_value != value);
+    now - timer.get_or_insert((value, now)).1
 }
 
 /// Drains a node and requests its upgrade. Returns the text of an error that ends the update.
@@ -216,7 +224,7 @@ pub(crate) fn plan_node_updates(
     let statuses: Vec<UpgradeStatus> =
         nodes.iter().filter_map(|node| parse_annotation(node, UPGRADE_STATUS_ANNOTATION)).collect();
     let updates = nodes.iter().filter_map(|node| {
-        let NodeTarget::Install { location, bundle_id } = targets.remove(&node.name_any())? else {
+        let NodeTarget::Install { location, bundle_id, notices } = targets.remove(&node.name_any())? else {
             return None;
         };
         let update = NodeUpdate {
@@ -224,6 +232,7 @@ pub(crate) fn plan_node_updates(
             new_version: version_in_id(&bundle_id).to_owned(),
             location,
             request_id: current_attempt_id(&bundle_id, &statuses),
+            notices,
         };
         Some((node.name_any(), update))
     });

@@ -6,6 +6,7 @@
 mod automatic;
 pub(crate) mod decisions;
 pub(crate) mod director;
+mod fall_back;
 pub(crate) mod record;
 pub(crate) mod result;
 mod schedule;

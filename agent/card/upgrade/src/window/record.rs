@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube_core::ObjectMeta;
 use machine_monitor::{ObjectFault, Remedy, RemedyCommand, scale_problem_delay};
 use serde::{Deserialize, Serialize};
+use update_bundle::{ReleaseNotice, SystemVersion};
 
 use super::result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 use super::schedule::WeeklyWindow;
@@ -42,6 +43,10 @@ pub enum UpdateWindowError {
         "any node can direct an automatic update, so the update index has to be an http(s) address instead of {0}"
     )]
     LocalIndex(String),
+    #[error(
+        "no automatic update waits for a notice of version {0}; `kube-config upgrade --window` shows the last result"
+    )]
+    NoSuchNotice(String),
 }
 
 /// Returns the problem of a ConfigMap that cannot be parsed.
@@ -70,6 +75,9 @@ pub struct UpdateWindowState {
     pub running: Option<RunningUpdate>,
     pub last_result: Option<UpdateResult>,
     pub stopped: Option<StoppedUpdate>,
+    /// The versions whose notices the owner has accepted.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub agreed_notices: BTreeSet<String>,
 }
 
 /// An update that has reached only some nodes. A later window must not give a release that has done harm to the others.
@@ -100,6 +108,9 @@ pub struct RunningUpdate {
     pub requested_nodes: BTreeSet<String>,
     #[serde(default)]
     pub allow_older: bool,
+    /// Is set while the nodes return to their previous systems. It is a whole sentence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fall_back_cause: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +120,17 @@ pub struct NodeUpdate {
     pub new_version: String,
     pub location: String,
     pub request_id: String,
+    /// They matter only before an update begins, so they are not stored.
+    #[serde(skip)]
+    pub notices: Vec<ReleaseNotice>,
+}
+
+/// Returns each notice of these updates once, the oldest first.
+pub(crate) fn list_notices(updates: &BTreeMap<String, NodeUpdate>) -> Vec<&ReleaseNotice> {
+    let mut notices: Vec<_> = updates.values().flat_map(|update| &update.notices).collect();
+    notices.sort_by_cached_key(|notice| SystemVersion::parse(&notice.version).sort_key());
+    notices.dedup();
+    notices
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -172,6 +194,20 @@ impl UpdateWindowRecord {
         }
         (self.settings, self.state.used_window, self.state.stopped) = (settings, None, None);
         self.dismiss_failure();
+        Ok(())
+    }
+
+    /// Accepts the notices that hold the update back. `version` names the newest, so that a command that the owner has copied
+    /// earlier accepts no later notice.
+    pub fn agree_to_notices(&mut self, version: &str) -> Result<(), UpdateWindowError> {
+        let result = self
+            .state
+            .last_result
+            .take_if(|result| result.notices.last().is_some_and(|last| last == version));
+        if result.is_none() && !self.state.agreed_notices.contains(version) {
+            return Err(UpdateWindowError::NoSuchNotice(version.to_owned()));
+        }
+        self.state.agreed_notices.extend(result.into_iter().flat_map(|result| result.notices));
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
 const SHOW_WINDOW_COMMAND: &str = "kube-config upgrade --window";
@@ -49,11 +49,23 @@ pub struct UpdateResult {
     pub detail: String,
     /// The version that each node had before the update. It is empty if no release was found.
     pub old_versions: BTreeMap<String, String>,
+    /// The versions whose notices hold the update back, the oldest first. Then `detail` has their texts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 impl UpdateResult {
     /// Returns the entry for the list of problems, or `None` after a success.
     pub fn to_fault(&self) -> Option<ObjectFault> {
+        if let Some(version) = self.notices.last() {
+            let agree = RemedyCommand::new("kube-config upgrade --agree").arg(version);
+            let remedy = Remedy::new()
+                .inspect("Read the notice", SHOW_WINDOW_COMMAND)
+                .run("If the cluster is prepared, let the next window install the update", agree);
+            return Some(
+                new_fault(ProblemKind::UpdateHeldBack, &self.message, remedy).with_detail(&self.detail),
+            );
+        }
         let mut details = Remedy::new().inspect("See the details", SHOW_WINDOW_COMMAND);
         let (kind, advice) = match self.outcome {
             UpdateOutcome::Installed => return None,

@@ -2,7 +2,9 @@
 
 use agent_socket::{ProblemList, ProgressReporter};
 use jiff::SignedDuration;
+use machine_monitor::ProblemSeverity;
 use machine_monitor::UpdateImpact::{Blocks, BlocksAfterBackup, BlocksIfNew, Harmless};
+use update_bundle::ReleaseNotice;
 
 use super::decisions::find_risks;
 use super::*;
@@ -47,7 +49,7 @@ impl SimulatedAgent {
 
     async fn lead_in_week(&self, week: i64) -> String {
         *self.minutes.lock() = week * WEEK_MINUTES;
-        self.lead(10).await
+        self.lead(15).await
     }
 
     async fn assert_result(&self, outcome: UpdateOutcome, text: &str) {
@@ -80,7 +82,7 @@ async fn next_leader_finishes_the_same_release_after_any_step() {
         let first_nodes = leader.lead(steps).await;
         leader.name = "n3";
         leader.releases.publish("rpi-3", "0.3.0");
-        assert_eq!(format!("{first_nodes} {}", leader.lead(10).await).split_whitespace().count(), 3);
+        assert_eq!(format!("{first_nodes} {}", leader.lead(15).await).split_whitespace().count(), 3);
         assert_eq!(leader.cluster.os_image("n1"), "Bramble 0.2.0 (rpi-3)");
         assert_eq!(*leader.backup_count.lock(), 1);
         leader.assert_result(UpdateOutcome::Installed, "0.2.0").await;
@@ -248,4 +250,113 @@ async fn manual_upgrade_yields_to_an_update_that_an_older_leader_has_begun() {
     record.write(&leader.cluster.client()).await.unwrap();
     assert!(leader.direct(20).await.unwrap_err().contains("an automatic update is running"));
     assert_eq!(leader.take_requested_nodes(), "");
+}
+
+fn outage_of(application: &str) -> ProblemList {
+    let mut list = list_of(&[(application, BlocksIfNew)]);
+    (list.problems[0].severity, list.problems[0].headline) =
+        (ProblemSeverity::Down, format!("{application} is down"));
+    list
+}
+
+#[tokio::test]
+async fn outage_after_any_node_returns_the_updated_nodes_to_their_version() {
+    for (minutes, updated, returned) in
+        [(3, "n2", "n2-back"), (5, "n2 n3", "n2-back n3-back"), (7, "n2 n3 n1", "n2-back n3-back n1-back")]
+    {
+        let mut leader = SimulatedAgent::start().await;
+        assert_eq!(leader.lead(minutes).await, updated);
+        leader.problems = outage_of("shop");
+        assert_eq!(leader.lead(30).await, returned);
+        leader.assert_result(UpdateOutcome::RolledBack, "was rolled back, so no node gets it").await;
+        leader.assert_result(UpdateOutcome::RolledBack, "shop is down").await;
+        leader.problems = list_of(&[]);
+        assert_eq!(leader.lead_in_week(1).await, "");
+        leader.releases.publish("rpi-3", "0.2.1");
+        assert_eq!(leader.lead_in_week(2).await, "n2 n3 n1");
+    }
+}
+
+#[tokio::test]
+async fn short_earlier_and_muted_outages_keep_the_update() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.problems = outage_of("blog");
+    assert_eq!(leader.lead(7).await, "n2 n3 n1");
+    leader.problems.problems.extend(outage_of("shop").problems);
+    assert_eq!(leader.lead(14).await, "");
+    assert!(leader.record().await.is_updating(leader.now()));
+    leader.problems.problems[1].is_muted = true;
+    assert_eq!(leader.lead(30).await, "");
+    leader.assert_result(UpdateOutcome::Installed, "0.2.0").await;
+}
+
+#[tokio::test]
+async fn update_that_could_not_be_checked_says_so() {
+    let late_outage = (9 * 60, outage_of("shop"));
+    for (minutes, problems) in [(7, ProblemList::default()), late_outage] {
+        let mut leader = SimulatedAgent::start().await;
+        leader.lead(7).await;
+        (*leader.minutes.lock(), leader.problems) = (minutes, problems);
+        assert_eq!(leader.lead(125).await, "");
+        leader.assert_result(UpdateOutcome::Installed, "not known whether all applications work").await;
+    }
+}
+
+#[tokio::test]
+async fn failed_fallback_names_the_nodes_that_keep_the_update() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.lead(7).await;
+    leader.problems = outage_of("shop");
+    leader.cluster.answers.lock().insert("n3".into(), UpgradeProgress::Failed("no system".into()));
+    assert_eq!(leader.lead(40).await, "n2-back n3-back");
+    leader.assert_result(UpdateOutcome::RolledBack, "--fall-back` on n1, n3.").await;
+}
+
+#[tokio::test]
+async fn next_leader_finishes_a_fallback_after_any_step() {
+    for minutes in 16..=22 {
+        let mut leader = SimulatedAgent::start().await;
+        leader.lead(7).await;
+        leader.problems = outage_of("shop");
+        let first_nodes = leader.lead(minutes).await;
+        (leader.name, leader.problems) = ("n3", list_of(&[]));
+        assert_eq!(format!("{first_nodes} {}", leader.lead(10).await).split_whitespace().count(), 3);
+        leader.assert_result(UpdateOutcome::RolledBack, "was rolled back").await;
+    }
+}
+
+#[tokio::test]
+async fn notice_of_a_skipped_release_holds_the_update_until_the_owner_agrees() {
+    let mut leader = SimulatedAgent::start().await;
+    let notice = |version: &str| ReleaseNotice { version: version.into(), text: format!("text {version}\n") };
+    leader.releases.notices = ["0.1.0", "0.10.0", "0.2.0"].map(notice).into();
+    leader.releases.publish("rpi-3", "0.11.0");
+    assert_eq!(leader.lead(10).await, "");
+    assert_eq!(*leader.backup_count.lock(), 0);
+    let mut record = leader.record().await;
+    let fault = record.find_fault(leader.now()).unwrap();
+    assert_eq!(fault.detail, "Notice of version 0.2.0: text 0.2.0\nNotice of version 0.10.0: text 0.10.0");
+    assert!(fault.remedy().to_string().contains("`kube-config upgrade --agree 0.10.0`"));
+    record.agree_to_notices("0.2.0").unwrap_err();
+    record.agree_to_notices("0.10.0").unwrap();
+    record.write(&leader.cluster.client()).await.unwrap();
+    assert_eq!(leader.lead(15).await, "n2 n3 n1");
+}
+
+#[tokio::test]
+async fn server_cannot_change_or_remove_a_notice() {
+    for (original, forged) in
+        [("first text", "other text"), ("boot/notices/0.3.0.txt\0", "boot/notices/0.0.1.txt\0")]
+    {
+        let mut leader = SimulatedAgent::start().await;
+        leader.releases.notices = vec![ReleaseNotice { version: "0.3.0".into(), text: "first text".into() }];
+        leader.releases.publish("rpi-3", "0.3.0");
+        let path = leader.releases.path("bramble-rpi-3-0.3.0.update");
+        let mut bytes = std::fs::read(&path).unwrap();
+        let start = bytes.windows(original.len()).position(|part| part == original.as_bytes()).unwrap();
+        bytes[start..][..forged.len()].copy_from_slice(forged.as_bytes());
+        std::fs::write(path, bytes).unwrap();
+        assert_eq!(leader.lead(5).await, "");
+        leader.assert_result(UpdateOutcome::Failed, "could not look for").await;
+    }
 }

@@ -11,13 +11,13 @@ use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
 use clap::{Args, ValueHint};
 use serde::Serialize;
-use update_bundle::TrustedKeys;
+use update_bundle::{ReleaseNotice, TrustedKeys};
 use upgrade::manual::{ClusterUpgradeStatus, ManualUpgradeOptions};
 use upgrade::{ClusterUpdateSource, NodeCard, RollbackReport, UPDATE_KEYS_DIRECTORY, UpdateOptions};
 
 use crate::agent_request::{connect_as_administrator, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
-use crate::output::confirmation::Confirmation;
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::progress_printer::ProgressPrinter;
 
@@ -41,6 +41,9 @@ pub(crate) struct UpgradeArgs {
     /// window and the last result.
     #[arg(long, value_name = "WHEN", conflicts_with_all = ["bundle", "check", "cluster", "no_reboot", "allow_older", "status", "commit", "fall_back"])]
     window: Option<Option<String>>,
+    /// Accept the notice of this version, so that the window installs the update.
+    #[arg(long, value_name = "VERSION", conflicts_with_all = ["bundle", "index", "check", "cluster", "window", "no_reboot", "allow_older", "status", "commit", "fall_back"])]
+    agree: Option<String>,
     /// Install the new system, but do not reboot.
     #[arg(long)]
     no_reboot: bool,
@@ -95,6 +98,9 @@ pub(crate) async fn run(
     if let Some(when) = &args.window {
         return window::run(args, when.as_deref(), socket, json).await;
     }
+    if let Some(version) = &args.agree {
+        return window::agree_to_notices(version, socket).await;
+    }
     if args.cluster {
         return upgrade_cluster(args, socket, confirmation).await;
     }
@@ -114,7 +120,7 @@ pub(crate) async fn run(
     } else {
         let location = match &args.bundle {
             Some(location) => location.clone(),
-            None => match find_newer_bundle(&card, args).await? {
+            None => match find_newer_bundle(&card, args, confirmation).await? {
                 Some(location) if !args.check => location,
                 _ => return Ok(()),
             },
@@ -136,7 +142,11 @@ pub(crate) async fn run(
 }
 
 /// Looks for a newer release in the update index, prints the result, and returns the location of its bundle.
-async fn find_newer_bundle(card: &NodeCard, args: &UpgradeArgs) -> Result<Option<String>> {
+async fn find_newer_bundle(
+    card: &NodeCard,
+    args: &UpgradeArgs,
+    confirmation: Confirmation,
+) -> Result<Option<String>> {
     let Some(update) = card.find_update(&args.index_location(Path::new("/"))?, &args.keys).await? else {
         println!("This node is up to date.");
         return Ok(None);
@@ -145,7 +155,20 @@ async fn find_newer_bundle(card: &NodeCard, args: &UpgradeArgs) -> Result<Option
     if let Some(note) = update.describe_skipped_version() {
         println!("{note}");
     }
+    confirm_notices(&update.notices, if args.check { Confirmation::Given } else { confirmation })?;
     Ok(Some(update.location))
+}
+
+fn confirm_notices<'a>(
+    notices: impl IntoIterator<Item = &'a ReleaseNotice>,
+    confirmation: Confirmation,
+) -> Result<()> {
+    match notices.into_iter().map(ToString::to_string).collect::<Vec<_>>().join("\n").as_str() {
+        "" => {}
+        text if confirmation == Confirmation::Ask => confirm_destruction(confirmation, text)?,
+        text => println!("{text}"),
+    }
+    Ok(())
 }
 
 /// Upgrades all nodes of the cluster. This node has to accept a bundle that the user names. With an index it

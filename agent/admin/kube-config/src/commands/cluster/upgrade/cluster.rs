@@ -46,6 +46,7 @@ pub(super) async fn run(
         }
         ManualUpgradePlan::Running(upgrade) => (upgrade, false),
         ManualUpgradePlan::New { upgrade, risks } => {
+            super::confirm_notices(upgrade.list_notices(), confirmation)?;
             confirm_risks(&risks, confirmation)?;
             (upgrade, true)
         }

@@ -60,6 +60,16 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, socket: &Path, j
     Ok(())
 }
 
+pub(super) async fn agree_to_notices(version: &str, socket: &Path) -> Result<()> {
+    let client = connect_as_administrator(socket).await?;
+    let mut record = UpdateWindowRecord::read(&client).await?;
+    record.agree_to_notices(version)?;
+    record.write(&client).await?;
+    println!("The notice of version {version} no longer holds updates back.");
+    print_record(&record, Timestamp::now());
+    Ok(())
+}
+
 /// Does the lookup of the leader now, so that a wrong address or a missing key does not surprise the owner a week later.
 async fn check_releases(args: &UpgradeArgs, index: Result<String>, client: &ApiClient) -> Result<()> {
     let nodes = upgrade::list_nodes(client).await?;
@@ -86,6 +96,9 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
     }
     if let Some(update) = &record.state.running {
         match &update.current_node {
+            _ if update.fall_back_cause.is_some() => {
+                println!("running: the nodes return to their previous systems")
+            }
             Some(node) => println!("running: the update has reached {node}"),
             None => println!("running: the backup is complete"),
         }
@@ -98,7 +111,9 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
     let time = window
         .map_or_else(|| result.time.to_zoned(TimeZone::system()), |window| window.local_time(result.time));
     println!("result of {}: {}", time.strftime(TIME_FORMAT), result.message);
-    if !result.detail.is_empty() {
+    if !result.notices.is_empty() {
+        println!("{}", result.detail);
+    } else if !result.detail.is_empty() {
         println!("cause: {}", result.detail);
     }
 }
