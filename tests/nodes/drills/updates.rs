@@ -3,8 +3,9 @@
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
+use tests::TestCluster;
 
-use super::harness::{DrillCluster, DrillRun, drills};
+use super::harness::{Application, DrillCluster, DrillRun, drills};
 
 const OLD_VERSION: &str = "0.0.9";
 /// The version of the bundle in the fixtures.
@@ -18,7 +19,11 @@ drills! {
         held_back_update => [UpdateHeldBack],
         failed_update => [UpdateFailed],
         rolled_back_update => [UpdateRolledBack],
+        notice => [UpdateHeldBack],
         invalid_update_state => [UpdateWindowFailing],
+        refusing_limit_range => [LimitRangeRefusesPods],
+        changed_paths => [PathMatchingChanged],
+        refused_host_name => [HostNameRefused],
     }
 }
 
@@ -96,4 +101,57 @@ fn invalid_update_state(drill: &mut DrillRun<'_>) {
     store_state(drill, "{");
     drill.probe(|cluster| cluster.try_run(1, "kube-config upgrade --window").code == 0);
     drill.repair();
+}
+
+fn notice(drill: &mut DrillRun<'_>) {
+    let result = json!({
+        "time": "2026-01-04T03:00:00Z", "outcome": "heldBack", "message": "The update is held back.",
+        "detail": "Notice of version 0.3.0: x", "oldVersions": {"node1": NEW_VERSION}, "notices": ["0.3.0"],
+    });
+    store_state(drill, &json!({"lastResult": result}).to_string());
+    drill.probe(|cluster| cluster.run(1, "kube-config upgrade --window --json").contains("agreedNotices"));
+    drill.repair_risk();
+}
+
+fn refusing_limit_range(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default());
+    let limits = json!([{"type": "Container", "maxLimitRequestRatio": {"cpu": "2", "memory": "2"}}]);
+    drill.apply(&json!({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "ratio"}, "spec": {"limits": limits}}).to_string());
+    drill.repair_risk();
+    drill.run(
+        "kubectl rollout restart deployment/app && kubectl rollout status deployment/app --timeout=180s",
+    );
+}
+
+/// An upgrade from a version without this Service creates it after all other objects.
+fn simulate_upgrade(drill: &DrillRun<'_>) {
+    drill.cluster.run(1, "kubectl -n kube-system delete service kube-dns");
+}
+
+fn has_status(cluster: &TestCluster, host: &str, port_and_path: &str, status: &str) -> bool {
+    let url = format!("http://{}{port_and_path}", cluster.node_address(1));
+    cluster
+        .try_run(
+            1,
+            &format!("curl -s --noproxy '*' -m 5 -o /dev/null -w %{{http_code}} -H 'Host: {host}' {url}"),
+        )
+        .stdout
+        == status
+}
+
+fn changed_paths(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default());
+    drill.run("kubectl create ingress app --class traefik --rule 'paths.test/index*=app:80'");
+    drill.cluster.wait_until("/index takes /index.html", |cluster| {
+        has_status(cluster, "paths.test", "/index.html", "200").then_some(())
+    });
+    drill.probe(|cluster| has_status(cluster, "paths.test", "/index.html", "404"));
+    simulate_upgrade(drill);
+    drill.repair_risk();
+}
+
+fn refused_host_name(drill: &mut DrillRun<'_>) {
+    simulate_upgrade(drill);
+    drill.probe(|cluster| has_status(cluster, "status.example.org", ":8080/api/status", "200"));
+    drill.repair_risk();
 }

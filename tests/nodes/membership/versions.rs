@@ -8,6 +8,7 @@
 //!
 //! Older agents do not report what they have applied, so this test cannot use `wait_until_caught_up`.
 
+mod answers;
 pub(crate) mod drills;
 mod settings;
 mod workloads;

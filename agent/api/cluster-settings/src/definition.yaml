@@ -188,6 +188,10 @@ spec:
                   anonymous:
                     description: Whether everyone in the network can see the pages without signing in. The default is true.
                     type: boolean
+                  hostNames:
+                    description: Your own DNS names at which the pages answer without a sign-in, such as status.example.org.
+                    type: array
+                    items: {type: string}
               registries:
                 description: Image registries by their host, such as docker.io. The host * applies to all other registries.
                 type: object

@@ -68,6 +68,7 @@ pub struct VolumesSpec {
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusPageSpec {
     pub anonymous: Option<bool>,
+    pub host_names: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

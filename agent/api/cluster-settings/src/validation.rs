@@ -67,6 +67,10 @@ fn find_unmet_expectation(field: &str, value: &Value) -> Option<&'static str> {
         [.., "secretName" | "externalAccountSecretName"] => {
             (validate_dns_subdomain(text).is_empty(), "the name of a Secret in kube-system")
         }
+        ["statusPage", "hostNames"] => (
+            validate_dns_subdomain(text).is_empty(),
+            "a name in lower case without a port, such as status.example.org",
+        ),
         ["backups", "time"] => (is_time_of_day(text), "a time of day such as \"02:30\""),
         ["backups", "keepDaily"] => (is_between(1, 65535), "between 1 and 65535"),
         ["updates", "window"] => {

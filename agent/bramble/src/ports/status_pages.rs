@@ -17,13 +17,15 @@ use dashboard::{
     ConfiguredHostNames, DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource,
 };
 use dns::DnsMetrics;
-use machine_monitor::MachineMonitor;
+use machine_monitor::{MachineMonitor, ObjectFaultRegistry};
 use prometheus_text::MetricsText;
 use proxy::ProxyMetrics;
+use settings_sync::NodeSettings;
 use store::Store;
 use tokio::sync::watch;
 
 use crate::config::AgentConfig;
+use crate::ports::refused_host_names::report_refused_host_names;
 use crate::process::recent_log::RECENT_LOG;
 
 /// What the parts of this node measure.
@@ -43,7 +45,8 @@ impl NodeMetrics {
 /// The parts of the agent that the status pages show.
 pub struct StatusPageParts<'a> {
     pub config: &'a AgentConfig,
-    pub allows_anonymous: watch::Receiver<bool>,
+    pub settings: Arc<NodeSettings>,
+    pub faults: &'a ObjectFaultRegistry,
     pub certificates: watch::Receiver<Option<PublishedCertificates>>,
     pub node_name: String,
     pub client: &'a NodeClient,
@@ -78,11 +81,12 @@ impl StatusPageParts<'_> {
         let config = DashboardConfig {
             node_name: self.node_name,
             version: KUBERNETES_VERSION.to_owned(),
-            allows_anonymous: self.allows_anonymous,
+            allows_anonymous: self.settings.watch_anonymous_access(),
             certificates: self.certificates,
         };
         let pages = StatusPages::new(config, sources);
         let router = pages.router.layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics));
+        let router = report_refused_host_names(router, self.store.clone(), self.settings, self.faults);
         StatusPages { router: router.layer(Extension(host_names)), ..pages }
     }
 
@@ -91,9 +95,10 @@ impl StatusPageParts<'_> {
         let mut own_names = self.config.tls_san.clone();
         own_names.extend(self.config.dns.hosts.keys().cloned());
         own_names.push(format!("*.svc.{}", self.cluster_domain));
-        let cluster_keys = self.cluster_keys.clone();
+        let (cluster_keys, settings) = (self.cluster_keys.clone(), self.settings.clone());
         ConfiguredHostNames(Arc::new(move || {
             let mut names = own_names.clone();
+            names.extend(settings.current().status_page.host_names.into_iter().flatten());
             for keys in cluster_keys.members() {
                 names.push(keys.member.name);
                 names.extend(keys.report.into_iter().flat_map(|report| report.tls_san));

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -10,9 +11,9 @@ use http::uri::Authority;
 use http::{StatusCode, header};
 use problems::rows::matches_host_pattern;
 
-use crate::ConfiguredHostNames;
 use crate::pages::handler::{HandlerState, UserToken};
 use crate::web::sign_in::RequiredPermission;
+use crate::{ConfiguredHostNames, RefusedHostName};
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.
 const LOCAL_DOMAINS: [&str; 10] = [
@@ -62,7 +63,7 @@ pub(crate) async fn refuse_foreign_host(
          Open the page with the address of a node, or sign in at /login. If the name is yours, add it to tls_san in /etc/bramble/config.toml, \
          as in tls_san = [\"{host}\"], and run: systemctl restart bramble\n"
     );
-    (StatusCode::FORBIDDEN, message).into_response()
+    (StatusCode::FORBIDDEN, Extension(RefusedHostName(host)), message).into_response()
 }
 
 /// A browser sends a session only to the name at which its user has signed in, so another web site has no token.

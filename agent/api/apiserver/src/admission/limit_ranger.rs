@@ -1,12 +1,12 @@
 //! The LimitRanger admission plugin: applies the defaults and bounds of LimitRanges.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
-use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, str_at};
+use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, object_name, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
@@ -53,6 +53,62 @@ impl AdmissionPlugin for LimitRanger {
             many => Err(attributes.forbidden(&format!("[{}]", many.join(", ")))),
         }
     }
+}
+
+/// A LimitRange that refuses the pods of existing workloads. Their running pods stay until they are replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RefusingLimitRange {
+    pub namespace: String,
+    pub name: String,
+    /// The names of the workloads.
+    pub workloads: BTreeSet<String>,
+    /// The violations by the JSON pointers of their bounds, such as `/spec/limits/0/max/cpu`.
+    pub violations: BTreeMap<String, String>,
+}
+
+pub(crate) fn list_refusing_limit_ranges(storage: &ObjectStorage) -> Vec<RefusingLimitRange> {
+    let Some(pod_kind) = resources::find_builtin_by_resource("", "v1", "pods") else { return Vec::new() };
+    let ranges = storage.list_objects("", "limitranges", "");
+    let mut results = Vec::new();
+    for ranges in ranges.chunk_by(|a, b| a["metadata"]["namespace"] == b["metadata"]["namespace"]) {
+        let namespace = str_at(&ranges[0], "/metadata/namespace");
+        let workloads = ["deployments", "statefulsets", "daemonsets"]
+            .map(|plural| storage.list_objects("apps", plural, namespace));
+        let mut pods = Vec::new();
+        for workload in workloads.iter().flatten().filter(|workload| workload["spec"]["replicas"] != 0) {
+            let mut pod = json!({"metadata": {"name": object_name(workload)}, "spec": workload["spec"]["template"]["spec"]});
+            pod_kind.set_defaults(&mut pod);
+            ranges.iter().for_each(|range| apply_default_resources(range, &mut pod));
+            pod_kind.set_defaults(&mut pod);
+            pods.push(pod);
+        }
+        results.extend(ranges.iter().filter_map(|range| find_violated_bounds(range, &pods)));
+    }
+    results
+}
+
+fn find_violated_bounds(range: &Value, pods: &[Value]) -> Option<RefusingLimitRange> {
+    let (namespace, name) = (str_at(range, "/metadata/namespace").to_owned(), object_name(range).to_owned());
+    let mut result = RefusingLimitRange { namespace, name, ..RefusingLimitRange::default() };
+    for (index, item) in array_at(range, "/spec/limits").iter().enumerate() {
+        for field in ["min", "max", "maxLimitRequestRatio"] {
+            for (resource, bound) in item[field].as_object().into_iter().flatten() {
+                let single_bound =
+                    json!({"spec": {"limits": [{"type": item["type"], field: {resource: bound}}]}});
+                for pod in pods {
+                    let Some(violation) = limit_range_violations(&single_bound, pod, true).pop() else {
+                        continue;
+                    };
+                    result.violations.insert(
+                        format!("/spec/limits/{index}/{field}/{}", resource.replace('/', "~1")),
+                        violation,
+                    );
+                    result.workloads.insert(object_name(pod).to_owned());
+                }
+            }
+        }
+    }
+    (!result.workloads.is_empty()).then_some(result)
 }
 
 const CONTAINER_FIELDS: [&str; 2] = ["containers", "initContainers"];
@@ -195,7 +251,6 @@ fn check_bounds(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn limit_range(item: Value) -> Value {
         json!({"spec": {"limits": [item]}})
@@ -283,6 +338,19 @@ mod tests {
         assert_eq!(
             limit_range_violations(&claim_limit_range, &claim, false),
             ["maximum storage usage per PersistentVolumeClaim is 5Gi, but request is 10Gi"]
+        );
+    }
+
+    #[test]
+    fn only_the_violated_bounds_are_named() {
+        let bounds =
+            json!({"type": "Container", "max": {"cpu": "1", "example.org/stick": "1"}, "min": {"cpu": "1m"}});
+        let pod = pod_with_resources(&[json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1"}})]);
+        let result = find_violated_bounds(&limit_range(bounds), std::slice::from_ref(&pod)).unwrap();
+        assert_eq!(Vec::from_iter(result.violations.keys()), ["/spec/limits/0/max/example.org~1stick"]);
+        assert_eq!(
+            find_violated_bounds(&limit_range(json!({"type": "Pod", "max": {"cpu": "1"}})), &[pod]),
+            None
         );
     }
 

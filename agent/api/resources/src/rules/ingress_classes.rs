@@ -20,6 +20,9 @@ pub const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
 pub const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
 pub const CLASSLESS_INGRESSES_ANNOTATION: &str = "bramble.io/classless-ingresses";
 pub const CROSS_NAMESPACE_ANNOTATION: &str = "bramble.io/allow-cross-namespace";
+/// The annotation with which an Ingress for Traefik matches its paths as Kubernetes specifies, and its only value.
+pub const PATH_MATCHING_ANNOTATION: &str = "bramble.io/path-matching";
+pub const KUBERNETES_PATH_MATCHING: &str = "kubernetes";
 
 pub fn ingress_class_name(ingress: &Ingress) -> Option<&str> {
     let annotation = ingress.metadata.annotations.as_ref().and_then(|all| all.get(INGRESS_CLASS_ANNOTATION));

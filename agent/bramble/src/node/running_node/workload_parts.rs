@@ -350,7 +350,8 @@ impl NodeStarter<'_> {
         let parts = StatusPageParts {
             certificates: certificates.published.subscribe(),
             config: self.config,
-            allows_anonymous: self.settings.watch_anonymous_access(),
+            settings: self.settings.clone(),
+            faults: &self.spawner.faults.objects,
             node_name: self.state.member.name.clone(),
             client: &self.plane.client,
             tls: &self.plane.tls,

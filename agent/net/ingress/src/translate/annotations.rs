@@ -30,7 +30,7 @@ use ingress_server::routing::namespaced_name::NamespacedName;
 use ingress_server::routing::route_policy::{ClientAddressRules, CookieAffinity, HttpsRedirect, RoutePolicy};
 use ingress_server::routing::url_path::UrlRedirect;
 use k8s_openapi::api::networking::v1::Ingress;
-use resources::rules::ingress_classes::AdoptedClass;
+use resources::rules::ingress_classes::{AdoptedClass, KUBERNETES_PATH_MATCHING, PATH_MATCHING_ANNOTATION};
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 
 use self::catalog::{AnnotationDialect, NGINX_DOMAIN, is_harmless, is_listed, refusal_scope, split_key};
@@ -80,6 +80,8 @@ pub(crate) struct IngressAnnotations {
     pub is_http_only: bool,
     /// The Ingress was written for Traefik, where the prefix `/admin` also matches `/admin.php`.
     pub has_text_prefixes: bool,
+    /// The routes match whole segments of paths despite `has_text_prefixes`. Their access rules still cover the text prefixes.
+    pub matches_segments: bool,
     /// The Ingress has the class or an annotation of Traefik, which uses TLS for some ports of Services.
     has_traefik_defaults: bool,
     /// The Ingress has the class of ingress-nginx, which ignores Traefik's priorities and annotations of Services.
@@ -194,6 +196,14 @@ impl IngressAnnotations {
         parsed.is_for_nginx = partial.class == Some(AdoptedClass::Nginx);
         parsed.has_traefik_defaults = is_for_traefik
             || (!parsed.is_for_nginx && annotations.keys().any(|key| key.starts_with(TRAEFIK_PREFIX)));
+        match annotations.get(PATH_MATCHING_ANNOTATION).map(|value| value.trim()) {
+            Some(KUBERNETES_PATH_MATCHING) => parsed.matches_segments = true,
+            Some(value) => {
+                let error = AnnotationError::invalid(KUBERNETES_PATH_MATCHING);
+                parsed.report_error(PATH_MATCHING_ANNOTATION, value, &error, RefusalScope::Paths, &waived);
+            }
+            None => {}
+        }
         let has_auth_url = is_active("auth-url");
         parsed.client_certificate =
             (is_active("auth-tls-secret") && !has_client_certificates_off).then(Default::default);

@@ -270,7 +270,9 @@ impl IngressTranslation<'_, '_> {
                 .restricts_access()
                 .then(|| path.protection(&route.matcher.path, &self.annotations));
             let mut route = Route { protection, ..route };
-            if self.annotations.has_text_prefixes && !self.annotations.is_for_nginx {
+            let IngressAnnotations { has_text_prefixes, is_for_nginx, matches_segments, .. } =
+                self.annotations;
+            if has_text_prefixes && !is_for_nginx && !matches_segments {
                 route.set_default_priority(host, rule.path.as_deref().unwrap_or_default(), path.is_exact);
                 // Traefik has no paths like those of `use-regex`.
                 route.matcher.rule = (!route.enables_regex).then(|| {
