@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from benchmarks.board import workloads
 from benchmarks.board.baseline import PREVIOUS
 from benchmarks.board.card_trace import CardTrace
 from benchmarks.harness import lab
@@ -97,7 +98,7 @@ class Database:
 
 
 def list_missed_limit(results: Comparison, row: str, limit: float) -> list[str]:
-    return [row] if statistics.median(results.rows[row][BRAMBLE]) > limit else []
+    return [f'"{row}" is above its limit of {limit}.'] if statistics.median(results.rows[row][BRAMBLE]) > limit else []
 
 
 def measure_line(args: argparse.Namespace) -> tuple[str, list[str]]:
@@ -157,6 +158,9 @@ def measure_time(args: argparse.Namespace) -> tuple[str, list[str]]:
     missed: list[str] = []
     for side, program in {BRAMBLE: args.bin, PREVIOUS: args.baseline}.items():
         with temporary_volume(program, "--board", args.board) as volume:
+            pod = workloads.shell_pod_spec("sleep 9999") | {"nodeName": f"node{SENDER}"}
+            workloads.add_volume(pod, "/data", {"name": "data", "persistentVolumeClaim": {"claimName": "data"}})
+            lab.ApiClient().request("POST", workloads.PODS, {"metadata": {"name": "database"}, "spec": pod})
             database = Database(volume, 200)
             enable_copies()
             wait_for_commit()
@@ -175,5 +179,5 @@ def measure_time(args: argparse.Namespace) -> tuple[str, list[str]]:
                 is_steady = seconds > 60 and is_postponement_reported()
             else:
                 results.add_failure(row, side, "the copies were not postponed and reported")
-                missed.append(row)
+                missed.append("The copies of a large file were not postponed.")
     return results.format_table(), missed or list_missed_limit(results, row, TIME_LIMIT_PERCENT)

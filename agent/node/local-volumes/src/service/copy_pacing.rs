@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube_core::params::ListParams;
 use parking_lot::Mutex;
 use volume_rules::{LocalVolume, VolumeSettings};
 
@@ -21,8 +22,11 @@ const MAX_UNUSUAL_COST: Duration = Duration::from_secs(360);
 /// An automatic recovery refuses an old copy, so the interval is kept if the claim asks for such a recovery or cannot be read.
 pub(super) async fn may_postpone_copy(client: &ApiClient, volume: &LocalVolume) -> bool {
     let Some((namespace, name)) = volume.claim.split_once('/') else { return true };
-    let claim = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), namespace).get(name).await;
-    claim.is_ok_and(|claim| matches!(VolumeSettings::parse_recover_after(&claim), Ok(None)))
+    // A node may list all claims, but may ask for a claim by its name only while one of its pods uses that claim.
+    let claims = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
+    let Ok(claims) = claims.list(&ListParams::default()).await else { return false };
+    let claim = claims.items.iter().find(|claim| claim.metadata.name.as_deref() == Some(name));
+    claim.is_some_and(|claim| matches!(VolumeSettings::parse_recover_after(claim), Ok(None)))
 }
 
 /// The share of the time that each volume of the node would need to keep its interval.
