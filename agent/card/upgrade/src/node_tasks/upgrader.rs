@@ -102,7 +102,7 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
         let status = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
             .filter(|status| status.id == request.id);
         match status.as_ref().map(|status| &status.progress) {
-            Some(UpgradeProgress::Failed(_)) => return Ok(false),
+            Some(UpgradeProgress::Failed(_)) if fall_back.is_none() => return Ok(false),
             // The node was uncordoned before. If it is cordoned now, another program or user did that.
             Some(UpgradeProgress::Done) => request.uncordon = false,
             _ => {}
@@ -128,22 +128,26 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
         };
         match decide_upgrade_action(&request, status.as_ref(), &boot_state) {
             UpgradeAction::Nothing => {
-                if let Some(FallBackRequest { reason, .. }) = fall_back {
-                    tracing::warn!(reason, "returning to previous system");
-                    let result = run_upgrade_command(&["--fall-back"]).await;
-                    // The status precedes the reboot. Otherwise an older leader could take the upgrade for a success.
-                    let status = match &result {
-                        Ok(()) => rollback_status(format!("{ROLLBACK_REASON}. {reason}")),
-                        Err(error) => status_with(UpgradeProgress::Failed(format_error_chain(error))),
-                    };
-                    self.report_status(&request, status).await?;
-                    if result.is_ok()
+                if let Some((FallBackRequest { reason, .. }, mut status)) = fall_back.zip(status) {
+                    if status.progress == UpgradeProgress::Done {
+                        tracing::warn!(reason, "returning to previous system");
+                        status = match run_upgrade_command(&["--fall-back"]).await {
+                            Ok(()) => rollback_status(format!("{ROLLBACK_REASON}. {reason}")),
+                            Err(error) => status_with(UpgradeProgress::Failed(format_error_chain(&error))),
+                        };
+                        // The status precedes the reboot. Otherwise an older leader could take the upgrade for a success.
+                        self.report_status(&request, status.clone()).await?;
+                    }
+                    // An earlier call may have ended between the status and the reboot.
+                    if status.is_rolled_back()
+                        && status.boot == boot_state.boot_id
                         && let Err(error) = sys::run_blocking(reboot_machine).await
                     {
                         tracing::error!(
                             error = format_error_chain(&error),
                             "cannot reboot into previous system"
                         );
+                        return Ok(true);
                     }
                 }
                 self.completed_request_id = Some(request.id);

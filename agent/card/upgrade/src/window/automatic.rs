@@ -8,14 +8,16 @@ use api_client::{ApiClient, ResourceApi};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::ListParams;
+use machine_monitor::ProblemSeverity;
 use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
 use super::decisions::{NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete};
 use super::director::{
-    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode, plan_node_updates,
+    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode,
+    plan_node_updates, revert_interrupted_drain,
 };
-use super::fall_back::ApplicationVerdict;
+use super::fall_back::{ApplicationState, ApplicationVerdict};
 use super::record::{
     NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord, list_notices,
 };
@@ -104,9 +106,12 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
             Ok(backup) => {
                 record.state.used_window = Some(window_start);
                 record.dismiss_failure();
+                let outages =
+                    problems.problems.iter().filter(|problem| problem.severity == ProblemSeverity::Down);
                 record.state.running = Some(RunningUpdate {
                     nodes: updates,
                     backup: Some(backup),
+                    earlier_outages: Some(outages.map(|problem| problem.id.clone()).collect()),
                     earlier_problems: problems.problems.into_iter().map(|problem| problem.id).collect(),
                     current_node: None,
                     deadline: window_start + MAX_TIME_TO_FIRST_NODE,
@@ -126,13 +131,18 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         update: RunningUpdate,
         nodes: &[Node],
     ) -> Result<(), UpdateWindowError> {
+        // The cordon could be the cause of an outage.
+        if revert_interrupted_drain(client, &update, nodes).await? {
+            return Ok(());
+        }
         let mut mode = AutomaticMode { host: self.host, client, record };
         let (result, failed_node) = if update.fall_back_cause.is_some() {
             let result = self.advance_fall_back(client, &mut mode, update.clone(), nodes).await?;
             let Some(result) = result else { return Ok(()) };
             (result, None)
         } else {
-            let verdict = self.check_applications(&update, nodes, mode.is_cancelled()).await;
+            let may_reboot = !mode.is_cancelled() && self.host.now() <= update.deadline;
+            let verdict = self.check_applications(&update, nodes, may_reboot).await;
             match verdict {
                 ApplicationVerdict::Wait => return Ok(()),
                 ApplicationVerdict::FallBack(cause) => {
@@ -142,11 +152,18 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
                         .save(RunningUpdate { fall_back_cause: Some(cause), deadline, ..update })
                         .await;
                 }
-                ApplicationVerdict::Continue | ApplicationVerdict::EndUnconfirmed => {}
+                ApplicationVerdict::Continue | ApplicationVerdict::EndWithWarning(_) => {}
             }
             let Some(end) = self.advance(client, &mut mode, update.clone(), nodes).await? else {
                 return Ok(());
             };
+            // The budget of an application that the update has broken can be the reason for a failed drain.
+            if matches!(end, UpdateEnd::NodeFailed { failure: NodeFailure::NotInstalled, .. })
+                && may_reboot
+                && self.read_application_state(&update, nodes).await != ApplicationState::Working
+            {
+                return Ok(());
+            }
             let failed_node = match &end {
                 UpdateEnd::NodeFailed {
                     node,
@@ -156,8 +173,8 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
                 _ => None,
             };
             let mut result = end.into_result(&update.nodes, nodes, self.host.now());
-            if verdict == ApplicationVerdict::EndUnconfirmed {
-                result.message.push_str(" It is not known whether all applications work with this version.");
+            if let ApplicationVerdict::EndWithWarning(warning) = verdict {
+                result.message = format!("{} {warning}", result.message);
             }
             (result, failed_node)
         };

@@ -191,7 +191,7 @@ async fn start_node(
 
 /// Uncordons the node that an earlier step has drained without requesting its upgrade, because the update may continue
 /// with another node, or stop. Returns whether there was such a node.
-async fn revert_interrupted_drain(
+pub(super) async fn revert_interrupted_drain(
     client: &ApiClient,
     update: &RunningUpdate,
     nodes: &[Node],

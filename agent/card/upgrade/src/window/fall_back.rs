@@ -4,7 +4,6 @@
 //! These nodes reboot without a drain. The new version may refuse to create pods, and the disruption budget of a broken
 //! application allows no eviction.
 
-use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use agent_socket::{ListedProblem, ProblemList};
 use api_client::ApiClient;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::{ProblemSeverity, UpdateImpact};
+use machine_monitor::{ProblemKind, ProblemSeverity, UpdateImpact};
 use serde_json::json;
 
 use super::decisions::{SETTLING_TIME, describe_new_versions};
@@ -35,27 +34,47 @@ const MAX_OUTAGE: Duration = Duration::from_secs(15 * 60);
 /// How long the applications have to work after the last node. Most faults are listed within this time.
 const FINAL_OBSERVATION_TIME: Duration = Duration::from_secs(5 * 60);
 
-#[derive(Debug)]
+/// An older leader has recorded the problems before the update without their severities, and did not know all kinds. Then only
+/// the kinds that it has listed too count as outages.
+const OUTAGES_OF_OLDER_LEADERS: [ProblemKind; 3] =
+    [ProblemKind::PodsFail, ProblemKind::FailedCreate, ProblemKind::SiteRefused];
+
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ApplicationState {
     Working,
-    /// The headline of a problem.
+    /// The text is a whole sentence that names the problem.
     Broken(String),
+    /// The list is incomplete, or a new problem may still become an outage.
     Unknown,
 }
 
 impl ApplicationState {
-    /// Only an outage that is new and is observed now counts, unless the owner has muted it.
-    fn from_problems(list: &ProblemList, earlier_problems: &BTreeSet<String>) -> Self {
+    /// A problem that is muted, or is not observed now, does not count.
+    fn from_problems(list: &ProblemList, update: &RunningUpdate) -> Self {
+        let mut problems = list.problems.iter().filter(|problem| {
+            problem.update_impact == UpdateImpact::BlocksIfNew
+                && !(problem.is_muted || problem.is_unconfirmed || problem.is_expiring)
+        });
+        let is_new = |problem: &ListedProblem| !update.earlier_problems.contains(&problem.id);
         let is_new_outage = |problem: &&ListedProblem| {
             problem.severity == ProblemSeverity::Down
-                && problem.update_impact == UpdateImpact::BlocksIfNew
-                && !(problem.is_muted || problem.is_unconfirmed || problem.is_expiring)
-                && !earlier_problems.contains(&problem.id)
+                && match &update.earlier_outages {
+                    Some(ids) => !ids.contains(&problem.id),
+                    None => {
+                        is_new(problem)
+                            && OUTAGES_OF_OLDER_LEADERS.iter().any(|kind| kind.reason() == problem.key.reason)
+                    }
+                }
         };
-        match list.problems.iter().find(is_new_outage) {
-            Some(problem) => Self::Broken(problem.headline.clone()),
-            None if list.is_complete && list.silent_nodes.is_empty() => Self::Working,
-            None => Self::Unknown,
+        if let Some(problem) = problems.clone().find(is_new_outage) {
+            return Self::Broken(format!("This problem began during the update: {}.", problem.headline));
+        }
+        let has_new_risk =
+            problems.any(|problem| problem.severity != ProblemSeverity::Advice && is_new(problem));
+        if list.is_complete && list.silent_nodes.is_empty() && !has_new_risk {
+            Self::Working
+        } else {
+            Self::Unknown
         }
     }
 }
@@ -65,8 +84,8 @@ pub(super) enum ApplicationVerdict {
     /// The risks decide whether a further node may reboot.
     Continue,
     Wait,
-    /// All nodes have the update, and the time for the check is over.
-    EndUnconfirmed,
+    /// All nodes have the update, and the time for the check is over. The result gets these sentences.
+    EndWithWarning(String),
     /// The cause is a whole sentence.
     FallBack(String),
 }
@@ -80,19 +99,25 @@ fn judge_applications(
     may_reboot: bool,
 ) -> ApplicationVerdict {
     match state {
-        ApplicationState::Broken(headline) if age >= MAX_OUTAGE && may_reboot => {
-            ApplicationVerdict::FallBack(format!("This problem began during the update: {headline}."))
+        ApplicationState::Broken(cause) if may_reboot && age >= MAX_OUTAGE => {
+            ApplicationVerdict::FallBack(cause)
         }
+        ApplicationState::Broken(_) if may_reboot => ApplicationVerdict::Wait,
         _ if !is_after_last_node => ApplicationVerdict::Continue,
         ApplicationState::Working if age >= FINAL_OBSERVATION_TIME => ApplicationVerdict::Continue,
-        ApplicationState::Working => ApplicationVerdict::Wait,
-        _ if may_reboot => ApplicationVerdict::Wait,
-        _ => ApplicationVerdict::EndUnconfirmed,
+        ApplicationState::Unknown if !may_reboot => ApplicationVerdict::EndWithWarning(
+            "It is not known whether all applications work with this version.".to_owned(),
+        ),
+        ApplicationState::Working | ApplicationState::Unknown => ApplicationVerdict::Wait,
+        ApplicationState::Broken(cause) => ApplicationVerdict::EndWithWarning(format!(
+            "{cause} To return to the previous version, run `kube-config upgrade --fall-back` on each node."
+        )),
     }
 }
 
+/// Includes the nodes that have got the version in an earlier window.
 fn has_new_version(node: &Node, update: &RunningUpdate) -> bool {
-    update.nodes.get(&node.name_any()).is_some_and(|update| card_version(node) == Some(&update.new_version))
+    update.nodes.values().any(|update| card_version(node) == Some(&update.new_version))
 }
 
 /// A node is done when it runs another version than the new one.
@@ -120,25 +145,48 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         &mut self,
         update: &RunningUpdate,
         nodes: &[Node],
-        is_cancelled: bool,
+        may_reboot: bool,
     ) -> ApplicationVerdict {
         let step =
             next_step(&list_node_states(&update.nodes, nodes, &self.host.voters(), self.host.node_name()));
         let is_after_last_node = step == UpgradeStep::Done;
-        let is_after_node = is_after_last_node || matches!(step, UpgradeStep::Upgrade(_));
-        if !is_after_node || !nodes.iter().any(|node| has_new_version(node, update)) {
+        if !matches!(
+            step,
+            UpgradeStep::Done
+                | UpgradeStep::Upgrade(_)
+                | UpgradeStep::Stop(UpgradeStopReason::NodeFailed { .. })
+        ) {
             self.last_check = None;
             return ApplicationVerdict::Continue;
         }
-        let state =
-            ApplicationState::from_problems(&self.host.list_problems().await, &update.earlier_problems);
+        let state = self.read_application_state(update, nodes).await;
         let age = measure_age(&mut self.last_check, (step, discriminant(&state)), self.host.monotonic_now());
-        judge_applications(
-            state,
-            age,
-            is_after_last_node,
-            !is_cancelled && self.host.now() <= update.deadline,
-        )
+        judge_applications(state, age, is_after_last_node, may_reboot)
+    }
+
+    /// The applications count as working until a node of this update has the new version.
+    pub(super) async fn read_application_state(
+        &self,
+        update: &RunningUpdate,
+        nodes: &[Node],
+    ) -> ApplicationState {
+        if !nodes
+            .iter()
+            .any(|node| update.nodes.contains_key(&node.name_any()) && has_new_version(node, update))
+        {
+            return ApplicationState::Working;
+        }
+        match ApplicationState::from_problems(&self.host.list_problems().await, update) {
+            // After a power cut, it may be noon, and the internet may still be down.
+            ApplicationState::Broken(_) if !self.host.is_clock_set().await => ApplicationState::Unknown,
+            state => state,
+        }
+    }
+
+    async fn is_reboot_safe(&self) -> bool {
+        let problems = self.host.list_problems().await.problems;
+        self.host.is_clock_set().await
+            && !problems.iter().any(|problem| problem.update_impact == UpdateImpact::Blocks)
     }
 
     /// Takes the next step of a fallback. Returns `None` until it has ended.
@@ -163,8 +211,8 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
             UpgradeStep::Wait(_) => return Ok(None),
             _ if mode.is_cancelled() => "automatic updates were turned off".to_owned(),
             UpgradeStep::Stop(reason) if now > update.deadline => reason.to_string(),
-            _ if now > update.deadline => "the rollback was interrupted for too long".to_owned(),
-            UpgradeStep::Upgrade(node) if age >= SETTLING_TIME => {
+            _ if now > update.deadline => "no node could reboot safely in time".to_owned(),
+            UpgradeStep::Upgrade(node) if age >= SETTLING_TIME && self.is_reboot_safe().await => {
                 let request = FallBackRequest { id: update.nodes[&node].request_id.clone(), reason: cause };
                 (update.current_node, update.deadline) = (Some(node.clone()), now + MAX_TIME_BETWEEN_NODES);
                 mode.save(update).await?;

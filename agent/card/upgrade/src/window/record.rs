@@ -44,7 +44,7 @@ pub enum UpdateWindowError {
     )]
     LocalIndex(String),
     #[error(
-        "no automatic update waits for a notice of version {0}; `kube-config upgrade --window` shows the last result"
+        "no automatic update waits for a notice of version {0}; `kube-config upgrade --window` shows the command to run"
     )]
     NoSuchNotice(String),
 }
@@ -99,6 +99,9 @@ pub struct RunningUpdate {
     pub backup: Option<UpdateBackup>,
     /// The ids of the problems that existed before the update.
     pub earlier_problems: BTreeSet<String>,
+    /// The ids of the earlier problems with the severity "down". Older leaders do not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_outages: Option<BTreeSet<String>>,
     /// The node whose drain began last.
     pub current_node: Option<String>,
     /// No further node is drained after this time. Otherwise, nodes could reboot at noon after a long power cut.

@@ -292,13 +292,53 @@ async fn short_earlier_and_muted_outages_keep_the_update() {
 
 #[tokio::test]
 async fn update_that_could_not_be_checked_says_so() {
-    let late_outage = (9 * 60, outage_of("shop"));
-    for (minutes, problems) in [(7, ProblemList::default()), late_outage] {
+    for (minutes, problems, warning) in [
+        (7, ProblemList::default(), "not known whether all applications work"),
+        (7, list_of(&[("not ready yet", BlocksIfNew)]), "not known whether all applications work"),
+        (9 * 60, outage_of("shop"), "shop is down. To return to the previous version"),
+    ] {
         let mut leader = SimulatedAgent::start().await;
         leader.lead(7).await;
         (*leader.minutes.lock(), leader.problems) = (minutes, problems);
         assert_eq!(leader.lead(125).await, "");
-        leader.assert_result(UpdateOutcome::Installed, "not known whether all applications work").await;
+        leader.assert_result(UpdateOutcome::Installed, warning).await;
+    }
+}
+
+#[tokio::test]
+async fn outage_counts_after_a_milder_problem_and_after_a_failed_node() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.problems = list_of(&[("shop", BlocksIfNew)]);
+    leader.cluster.answers.lock().insert("n3".into(), UpgradeProgress::Failed("connection lost".into()));
+    assert_eq!(leader.lead(4).await, "n2 n3");
+    leader.problems = outage_of("shop");
+    assert_eq!(leader.lead(30).await, "n2-back");
+}
+
+#[tokio::test]
+async fn fallback_waits_for_the_clock_and_for_risks() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.lead(7).await;
+    (leader.problems, leader.is_clock_set) = (outage_of("shop"), false);
+    assert_eq!(leader.lead(30).await, "");
+    leader.is_clock_set = true;
+    leader.problems.problems.extend(list_of(&[("voltage", Blocks)]).problems);
+    assert_eq!(leader.lead(30).await, "");
+    leader.problems = list_of(&[]);
+    assert_eq!(leader.lead(10).await, "n2-back n3-back n1-back");
+}
+
+#[tokio::test]
+async fn kind_that_an_older_leader_could_not_list_causes_no_fallback() {
+    let mut leader = SimulatedAgent::start().await;
+    leader.lead(7).await;
+    let mut record = leader.record().await;
+    record.state.running.as_mut().unwrap().earlier_outages = None;
+    record.write(&leader.cluster.client()).await.unwrap();
+    leader.problems = outage_of("shop");
+    for (reason, returned) in [("RequestsFail", ""), ("PodsFail", "n2-back n3-back n1-back")] {
+        leader.problems.problems[0].key.reason = reason.into();
+        assert_eq!(leader.lead(30).await, returned);
     }
 }
 

@@ -111,8 +111,8 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
     let time = window
         .map_or_else(|| result.time.to_zoned(TimeZone::system()), |window| window.local_time(result.time));
     println!("result of {}: {}", time.strftime(TIME_FORMAT), result.message);
-    if !result.notices.is_empty() {
-        println!("{}", result.detail);
+    if let Some(version) = result.notices.last() {
+        println!("{}\nTo let the update run: kube-config upgrade --agree {version}", result.detail);
     } else if !result.detail.is_empty() {
         println!("cause: {}", result.detail);
     }
