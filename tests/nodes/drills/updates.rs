@@ -142,10 +142,14 @@ fn has_status(cluster: &TestCluster, host: &str, port_and_path: &str, status: &s
 fn changed_paths(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default());
     drill.run("kubectl create ingress app --class traefik --rule 'paths.test/index*=app:80'");
+    let redirect = "nginx.ingress.kubernetes.io/permanent-redirect=http://other.test/";
+    drill.run(&format!(
+        "kubectl create ingress rest --class nginx --rule 'paths.test/*=app:80' --annotation {redirect}"
+    ));
     drill.cluster.wait_until("/index takes /index.html", |cluster| {
         has_status(cluster, "paths.test", "/index.html", "200").then_some(())
     });
-    drill.probe(|cluster| has_status(cluster, "paths.test", "/index.html", "404"));
+    drill.probe(|cluster| has_status(cluster, "paths.test", "/index.html", "301"));
     simulate_upgrade(drill);
     drill.repair_risk();
 }

@@ -30,10 +30,11 @@ pub fn report_refused_host_names(
     let refusal = last_refusal.clone();
     let finder = Arc::new(faults.add_finder(move || {
         let refusal = refusal.lock().clone().filter(|(_, time)| time.elapsed() < PROBLEM_LIFETIME);
-        let Some((name, _)) = refusal.filter(|_| has_accepted_any_host_name(&store)) else {
+        let Some((name, time)) = refusal.filter(|_| has_accepted_any_host_name(&store)) else {
             return Vec::new();
         };
-        Vec::from_iter(describe_refusal(name, settings.current().status_page.host_names.unwrap_or_default()))
+        let fault = describe_refusal(name, settings.current().status_page.host_names.unwrap_or_default());
+        Vec::from_iter(fault.map(|fault| fault.expiring_if(time.elapsed() > PROBLEM_LIFETIME / 2)))
     }));
     router.layer(map_response(move |response: Response| {
         // The router keeps the finder alive.
@@ -63,5 +64,5 @@ fn describe_refusal(name: String, mut allowed_names: Vec<String>) -> Option<Obje
     let fault = ObjectFault::of_cluster(ProblemKind::HostNameRefused)
         .with_explanation(explanation)
         .with_remedy(remedy);
-    Some(fault.with_update_impact(UpdateImpact::Harmless).expiring_if(true))
+    Some(fault.with_update_impact(UpdateImpact::Harmless))
 }
