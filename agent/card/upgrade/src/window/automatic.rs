@@ -12,12 +12,14 @@ use machine_monitor::ProblemSeverity;
 use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
-use super::decisions::{NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete};
+use super::decisions::{
+    ApplicationState, NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete,
+};
 use super::director::{
     MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode,
     plan_node_updates, revert_interrupted_drain,
 };
-use super::fall_back::{ApplicationState, ApplicationVerdict};
+use super::fall_back::ApplicationVerdict;
 use super::record::{
     NodeUpdate, RunningUpdate, StoppedUpdate, UpdateWindowError, UpdateWindowRecord, list_notices,
 };

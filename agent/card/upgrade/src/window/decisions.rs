@@ -58,6 +58,16 @@ pub(super) enum UpdateAction {
     End(UpdateEnd),
 }
 
+/// What the problems say about the applications during an update.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ApplicationState {
+    Working,
+    /// The text is a whole sentence that names the problem.
+    Broken(String),
+    /// The list is incomplete, or a new problem may still become an outage.
+    Unknown,
+}
+
 /// What the director knows about a running update.
 pub(super) struct UpdateObservation {
     pub(super) step: UpgradeStep,

@@ -12,8 +12,9 @@ use kube_core::ResourceExt;
 use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 
-use super::decisions::{NodeFailure, UpdateAction, UpdateEnd, UpdateObservation, decide_update_action};
-use super::fall_back::ApplicationState;
+use super::decisions::{
+    ApplicationState, NodeFailure, UpdateAction, UpdateEnd, UpdateObservation, decide_update_action,
+};
 use super::record::{NodeUpdate, RunningUpdate, UpdateWindowError};
 use super::result::UpdateBackup;
 use crate::annotations::{

@@ -14,7 +14,7 @@ use kube_core::ResourceExt;
 use machine_monitor::{ProblemKind, ProblemSeverity, UpdateImpact};
 use serde_json::json;
 
-use super::decisions::{SETTLING_TIME, describe_new_versions};
+use super::decisions::{ApplicationState, SETTLING_TIME, describe_new_versions};
 use super::director::{
     MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode, list_node_states, measure_age,
 };
@@ -38,15 +38,6 @@ const FINAL_OBSERVATION_TIME: Duration = Duration::from_secs(5 * 60);
 /// the kinds that it has listed too count as outages.
 const OUTAGES_OF_OLDER_LEADERS: [ProblemKind; 3] =
     [ProblemKind::PodsFail, ProblemKind::FailedCreate, ProblemKind::SiteRefused];
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ApplicationState {
-    Working,
-    /// The text is a whole sentence that names the problem.
-    Broken(String),
-    /// The list is incomplete, or a new problem may still become an outage.
-    Unknown,
-}
 
 impl ApplicationState {
     /// A problem that is muted, or is not observed now, does not count.
