@@ -28,6 +28,12 @@ pod_field() { kubectl get pod "$1" -o "jsonpath={$2}"; }
 swap_mib() { echo $(($(cat "$(find $PODS -name "pod$(pod_field "$1" .metadata.uid)")/memory.swap.current") >> 20)); }
 wait_for_swap_limit() { until grep -qx "$1" $PODS/memory.swap.max; do sleep 1; done; }
 
+# A pod that grows faster than the emulated processor compresses would rightly be evicted. The threshold is 96 MiB.
+wait_for_compression() {
+  local kibibytes
+  while { read -r _ && read -r _ && read -r _ kibibytes _; } </proc/meminfo && ((kibibytes < 120 << 10)); do sleep 1; done
+}
+
 # Makes a pod keep this many further blocks of 16 MiB. `dd` fills its buffer, and then waits for a reader that has stopped.
 allocate() {
   local reader="{ head -c1 >/dev/null; echo >/control/$1.done; exec sleep inf; }"
@@ -35,6 +41,7 @@ allocate() {
   for _ in $(seq "$2"); do
     echo "dd if=/control/text bs=16M count=1 | $reader &" 1<>"$CONTROL/$1"
     timeout 120 cat "$CONTROL/$1.done" >/dev/null
+    wait_for_compression
   done
 }
 
