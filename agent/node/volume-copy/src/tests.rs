@@ -57,9 +57,9 @@ impl Write for LimitedStream {
     }
 }
 
-struct Fixture {
+pub(crate) struct Fixture {
     directory: tempfile::TempDir,
-    source: PathBuf,
+    pub source: PathBuf,
     store: CopyStore,
     writers: LockedWriters,
 }
@@ -161,7 +161,7 @@ fn wait_for_ctime_tick() {
 }
 
 /// Needs root.
-fn with_ext4_fixture<T>(run: impl FnOnce(&Fixture) -> T) -> T {
+pub(crate) fn with_ext4_fixture<T>(run: impl FnOnce(&Fixture) -> T) -> T {
     let shell = |script: String| {
         assert!(std::process::Command::new("sh").args(["-c", &script]).status().unwrap().success())
     };

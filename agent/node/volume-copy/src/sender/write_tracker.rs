@@ -33,22 +33,34 @@ const BUFFER_KIB: &str = "512";
 
 #[derive(Debug, PartialEq, Eq)]
 enum WriteEvent {
-    DirtyFolio { inode: u64, page: u64 },
-    Bypass { inode: u64 },
+    DirtyFolio {
+        inode: u64,
+        page: u64,
+    },
+    Bypass {
+        inode: u64,
+    },
+    /// The filter selects inode numbers, which the files of other file systems have too.
+    OtherFileSystem,
 }
 
 /// Returns `None` for other lines, such as the one that reports lost events.
-fn parse_event(line: &str) -> Option<WriteEvent> {
+fn parse_event(line: &str, device_number: &str) -> Option<WriteEvent> {
     let (name, fields) = line.split_once(": ")?;
     let number_after = |key: &str| {
         let text = fields.split_once(key)?.1.split_whitespace().next()?;
         text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |hex| u64::from_str_radix(hex, 16).ok())
     };
+    // This event names the disk, not the partition. A page of another file system only causes a needless comparison.
     if DIRTY_FOLIO_EVENT.split_once('/')?.1 == name {
         return Some(WriteEvent::DirtyFolio {
             inode: number_after(" ino=")?,
             page: number_after(" index=")?,
         });
+    }
+    let (major, minor) = fields.strip_prefix("dev ")?.split_once(" ino ")?.0.split_once([',', ':'])?;
+    if (major, minor) != device_number.split_once(':')? {
+        return Some(WriteEvent::OtherFileSystem);
     }
     Some(WriteEvent::Bypass { inode: number_after(" ino ")? })
 }
@@ -175,7 +187,7 @@ impl WriteTracker {
         };
         let page_bytes = rustix::param::page_size() as u64;
         for line in lines.lines() {
-            match parse_event(line) {
+            match parse_event(line, &self.device_number) {
                 Some(WriteEvent::DirtyFolio { inode, page }) => {
                     if let Some(changes) = self.changes.get_mut(&inode) {
                         changes.blocks.extend(blocks_of_folio(page, page_bytes));
@@ -185,6 +197,7 @@ impl WriteTracker {
                     self.changes.remove(&inode);
                     self.bypassed_inodes.insert(inode);
                 }
+                Some(WriteEvent::OtherFileSystem) => {}
                 None => self.changes.clear(),
             }
         }
@@ -237,19 +250,49 @@ mod tests {
 
     #[test]
     fn lines_of_the_trace_are_parsed() {
-        let dirty = parse_event("writeback_dirty_folio: bdi 179:0: ino=12 index=7");
+        let dirty = parse_event("writeback_dirty_folio: bdi 179:0: ino=12 index=7", "179:4");
         assert_eq!(dirty, Some(WriteEvent::DirtyFolio { inode: 12, page: 7 }));
         for line in
             ["iomap_dio_rw_begin: dev 8:0 ino 0x1f size 0x0", "ext4_truncate_enter: dev 8,0 ino 31 blocks 8"]
         {
-            assert_eq!(parse_event(line), Some(WriteEvent::Bypass { inode: 31 }));
+            assert_eq!(parse_event(line, "8:0"), Some(WriteEvent::Bypass { inode: 31 }));
+            assert_eq!(parse_event(line, "8:1"), Some(WriteEvent::OtherFileSystem));
         }
-        assert_eq!(parse_event("CPU:1 [LOST 7 EVENTS]"), None);
+        assert_eq!(parse_event("CPU:1 [LOST 7 EVENTS]", "8:0"), None);
     }
 
     #[test]
     fn folio_is_as_large_as_its_alignment_allows() {
         assert_eq!([7, 8, 0, 1024].map(|page| blocks_of_folio(page, 4096)), [3..4, 4..8, 0..256, 512..768]);
         assert_eq!(blocks_of_folio(1, 16384), 2..4);
+    }
+
+    mod as_root {
+        use std::os::unix::fs::MetadataExt;
+
+        use super::*;
+        use crate::tests::with_ext4_fixture;
+        use crate::tree::SourceTree;
+
+        #[test]
+        fn truncation_ends_the_tracking_only_on_its_own_file_system() {
+            with_ext4_fixture(|own| {
+                with_ext4_fixture(|other| {
+                    let file = File::create(own.source.join("table")).unwrap();
+                    let inode = file.metadata().unwrap().ino();
+                    file.set_len(1).unwrap();
+                    let trackers = [own, other].map(|fixture| {
+                        let root = SourceTree::open(&fixture.source).unwrap().root_status().unwrap();
+                        let mut tracker = WriteTracker::new(&root);
+                        tracker.take_changed_blocks(inode, 1);
+                        tracker
+                    });
+                    file.set_len(0).unwrap();
+                    let is_tracked =
+                        trackers.map(|mut tracker| tracker.peek_changed_blocks(inode, 1).is_some());
+                    assert_eq!(is_tracked, [false, true]);
+                });
+            });
+        }
     }
 }
