@@ -93,7 +93,10 @@ impl<'a, H: UpdateHost> ManualUpgradeTask<'a, H> {
             if upgrade.needs_backup && !is_cancelled && self.host.now() <= upgrade.update.deadline {
                 return Ok(mode.back_up().await?);
             }
-            self.director.advance(client, &mut mode, upgrade.update.clone(), &nodes).await
+            let mut update = upgrade.update.clone();
+            let step = self.director.prepare_step(client, &mut mode, &mut update, &nodes).await?;
+            let Some(step) = step else { return Ok(None) };
+            self.director.advance(client, &mut mode, update, &nodes, step).await
         };
         // A backup or a drain can take long. The next step uncordons the node.
         let end = tokio::select! {

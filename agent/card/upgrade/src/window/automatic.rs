@@ -16,8 +16,7 @@ use super::decisions::{
     ApplicationState, NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete,
 };
 use super::director::{
-    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode,
-    plan_node_updates, revert_interrupted_drain,
+    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode, plan_node_updates,
 };
 use super::fall_back::ApplicationVerdict;
 use super::record::{
@@ -130,21 +129,20 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         &mut self,
         client: &ApiClient,
         record: UpdateWindowRecord,
-        update: RunningUpdate,
+        mut update: RunningUpdate,
         nodes: &[Node],
     ) -> Result<(), UpdateWindowError> {
-        // The cordon could be the cause of an outage.
-        if revert_interrupted_drain(client, &update, nodes).await? {
-            return Ok(());
-        }
         let mut mode = AutomaticMode { host: self.host, client, record };
+        let Some(step) = self.prepare_step(client, &mut mode, &mut update, nodes).await? else {
+            return Ok(());
+        };
         let (result, failed_node) = if update.fall_back_cause.is_some() {
             let result = self.advance_fall_back(client, &mut mode, update.clone(), nodes).await?;
             let Some(result) = result else { return Ok(()) };
             (result, None)
         } else {
             let may_reboot = !mode.is_cancelled() && self.host.now() <= update.deadline;
-            let verdict = self.check_applications(&update, nodes, may_reboot).await;
+            let verdict = self.check_applications(&update, nodes, step.clone(), may_reboot).await;
             match verdict {
                 ApplicationVerdict::Wait => return Ok(()),
                 ApplicationVerdict::FallBack(cause) => {
@@ -156,7 +154,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
                 }
                 ApplicationVerdict::Continue | ApplicationVerdict::EndWithWarning(_) => {}
             }
-            let Some(end) = self.advance(client, &mut mode, update.clone(), nodes).await? else {
+            let Some(end) = self.advance(client, &mut mode, update.clone(), nodes, step).await? else {
                 return Ok(());
             };
             // The budget of an application that the update has broken can be the reason for a failed drain.

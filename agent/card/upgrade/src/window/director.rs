@@ -91,15 +91,15 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
         Self { host, last_step: None, last_check: None }
     }
 
-    /// Takes the next step of a running update. Returns `None` until the update has ended.
-    pub(crate) async fn advance<M: UpdateMode>(
-        &mut self,
+    /// Records which nodes have a request. Returns `None` after reverting a drain, because `nodes` is then outdated.
+    pub(crate) async fn prepare_step(
+        &self,
         client: &ApiClient,
-        mode: &mut M,
-        mut update: RunningUpdate,
+        mode: &mut impl UpdateMode,
+        update: &mut RunningUpdate,
         nodes: &[Node],
-    ) -> Result<Option<UpdateEnd>, UpdateWindowError> {
-        if revert_interrupted_drain(client, &update, nodes).await? {
+    ) -> Result<Option<UpgradeStep>, UpdateWindowError> {
+        if revert_interrupted_drain(client, update, nodes).await? {
             return Ok(None);
         }
         let states = list_node_states(&update.nodes, nodes, &self.host.voters(), self.host.node_name());
@@ -108,7 +108,18 @@ impl<'a, H: UpdateHost> UpdateDirector<'a, H> {
                 mode.save(update.clone()).await?;
             }
         }
-        let step = next_step(&states);
+        Ok(Some(next_step(&states)))
+    }
+
+    /// Takes the step from `prepare_step`. Returns `None` until the update has ended.
+    pub(crate) async fn advance<M: UpdateMode>(
+        &mut self,
+        client: &ApiClient,
+        mode: &mut M,
+        mut update: RunningUpdate,
+        nodes: &[Node],
+        step: UpgradeStep,
+    ) -> Result<Option<UpdateEnd>, UpdateWindowError> {
         let step_age = measure_age(&mut self.last_step, step.clone(), self.host.monotonic_now());
         let may_be_next = matches!(step, UpgradeStep::Upgrade(_)) && update.is_settled_after(step_age);
         let pause = match &step {
@@ -192,7 +203,7 @@ async fn start_node(
 
 /// Uncordons the node that an earlier step has drained without requesting its upgrade, because the update may continue
 /// with another node, or stop. Returns whether there was such a node.
-pub(super) async fn revert_interrupted_drain(
+async fn revert_interrupted_drain(
     client: &ApiClient,
     update: &RunningUpdate,
     nodes: &[Node],

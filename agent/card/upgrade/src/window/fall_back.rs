@@ -15,9 +15,7 @@ use machine_monitor::{ProblemKind, ProblemSeverity, UpdateImpact};
 use serde_json::json;
 
 use super::decisions::{ApplicationState, SETTLING_TIME, describe_new_versions};
-use super::director::{
-    MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode, list_node_states, measure_age,
-};
+use super::director::{MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode, measure_age};
 use super::record::{RunningUpdate, UpdateWindowError};
 use super::result::{UpdateOutcome, UpdateResult};
 use crate::annotations::{
@@ -136,10 +134,9 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         &mut self,
         update: &RunningUpdate,
         nodes: &[Node],
+        step: UpgradeStep,
         may_reboot: bool,
     ) -> ApplicationVerdict {
-        let step =
-            next_step(&list_node_states(&update.nodes, nodes, &self.host.voters(), self.host.node_name()));
         let is_after_last_node = step == UpgradeStep::Done;
         if !matches!(
             step,
