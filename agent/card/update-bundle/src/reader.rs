@@ -8,6 +8,7 @@ use tar::{Archive, Entries, Entry, EntryType};
 use crate::keys::TrustedKeys;
 use crate::manifest::{BundleFile, BundleManifest, ManifestError};
 use crate::notice::{MAX_NOTICES_SIZE, ReleaseNotice, list_notice_files};
+use crate::writer::describe_file;
 
 const MAX_MANIFEST_SIZE: u64 = 256 * 1024;
 const MAX_SIGNATURE_SIZE: u64 = 64;
@@ -114,7 +115,7 @@ pub fn read_signed_head(
     for (version, file) in list_notice_files(&manifest)? {
         let bytes =
             read_entry(next_entry(&mut entries, &file.name, "a notice is missing")?, MAX_NOTICES_SIZE)?;
-        if hex::encode(ring::digest::digest(&SHA256, &bytes)) != file.sha256 {
+        if describe_file(&file.name, bytes.as_slice())?.sha256 != file.sha256 {
             let why = "its checksum is not the one that was signed";
             return Err(BundleReadError::Damaged { name: file.name.clone(), why });
         }
