@@ -91,20 +91,11 @@ fn find_violated_bounds(range: &Value, pods: &[Value]) -> Option<RefusingLimitRa
     let (namespace, name) = (str_at(range, "/metadata/namespace").to_owned(), object_name(range).to_owned());
     let mut result = RefusingLimitRange { namespace, name, ..RefusingLimitRange::default() };
     for (index, item) in array_at(range, "/spec/limits").iter().enumerate() {
-        for field in ["min", "max", "maxLimitRequestRatio"] {
-            for (resource, bound) in item[field].as_object().into_iter().flatten() {
-                let single_bound =
-                    json!({"spec": {"limits": [{"type": item["type"], field: {resource: bound}}]}});
-                for pod in pods {
-                    let Some(violation) = limit_range_violations(&single_bound, pod, true).pop() else {
-                        continue;
-                    };
-                    result.violations.insert(
-                        format!("/spec/limits/{index}/{field}/{}", resource.replace('/', "~1")),
-                        violation,
-                    );
-                    result.workloads.insert(object_name(pod).to_owned());
-                }
+        for pod in pods {
+            for BoundViolation { field, resource, message } in check_item(item, pod, true) {
+                let pointer = format!("/spec/limits/{index}/{field}/{}", resource.replace('/', "~1"));
+                result.violations.insert(pointer, message);
+                result.workloads.insert(object_name(pod).to_owned());
             }
         }
     }
@@ -165,87 +156,84 @@ fn set_missing_resources(defaults: &Value, container: &mut Value, field: &str) -
 
 /// Returns how an object violates a LimitRange, in upstream's words.
 fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<String> {
-    let mut violations = Vec::new();
-    for item in array_at(range, "/spec/limits") {
-        match str_at(item, "/type") {
-            "Container" if is_pod => {
-                for container in pod_containers(object) {
-                    let requests = parse_resource_list(container, "/resources/requests");
-                    let limits = parse_resource_list(container, "/resources/limits");
-                    check_bounds(item, "Container", &requests, &limits, &mut violations);
-                }
-            }
-            "Pod" if is_pod => {
-                let (requests, limits) = (pod_resources(object, "requests"), pod_resources(object, "limits"));
-                check_bounds(item, "Pod", &requests, &limits, &mut violations);
-            }
-            CLAIM_KIND if !is_pod => {
-                check_bounds(
-                    item,
-                    CLAIM_KIND,
-                    &claim_requests(object),
-                    &ResourceList::new(),
-                    &mut violations,
-                );
-            }
-            _ => {}
-        }
-    }
+    let violations = array_at(range, "/spec/limits").iter().flat_map(|item| check_item(item, object, is_pod));
     // Several containers can violate a bound in the same way.
-    let mut seen_violations = HashSet::new();
-    violations.retain(|violation| seen_violations.insert(violation.clone()));
-    violations
+    let mut seen_messages = HashSet::new();
+    violations.map(|violation| violation.message).filter(|text| seen_messages.insert(text.clone())).collect()
+}
+
+struct BoundViolation {
+    /// `min`, `max` or `maxLimitRequestRatio`.
+    field: &'static str,
+    resource: String,
+    message: String,
+}
+
+fn check_item(item: &Value, object: &Value, is_pod: bool) -> Vec<BoundViolation> {
+    let check_container = |container| {
+        let requests = parse_resource_list(container, "/resources/requests");
+        check_bounds(item, &requests, &parse_resource_list(container, "/resources/limits"))
+    };
+    match str_at(item, "/type") {
+        "Container" if is_pod => pod_containers(object).flat_map(check_container).collect(),
+        "Pod" if is_pod => {
+            check_bounds(item, &pod_resources(object, "requests"), &pod_resources(object, "limits"))
+        }
+        CLAIM_KIND if !is_pod => check_bounds(item, &claim_requests(object), &ResourceList::new()),
+        _ => Vec::new(),
+    }
 }
 
 fn claim_requests(claim: &Value) -> ResourceList {
     parse_resource_list(claim, "/spec/resources/requests")
 }
 
-/// Adds at most one violation for each bound. The two spaces in some messages are upstream's.
-fn check_bounds(
-    item: &Value,
-    kind: &str,
-    requests: &ResourceList,
-    limits: &ResourceList,
-    violations: &mut Vec<String>,
-) {
+/// Returns at most one violation for each bound. The two spaces in some messages are upstream's.
+fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) -> Vec<BoundViolation> {
+    let (kind, mut violations) = (str_at(item, "/type"), Vec::new());
     for (name, minimum) in parse_resource_list(item, "/min") {
         let bound = format!("minimum {name} usage per {kind} is {minimum}");
-        violations.push(match (requests.get(&name), limits.get(&name)) {
+        let message = match (requests.get(&name), limits.get(&name)) {
             (None, _) => format!("{bound}.  No request is specified"),
             (Some(request), _) if *request < minimum => format!("{bound}, but request is {request}"),
             (_, Some(limit)) if *limit < minimum => format!("{bound}, but limit is {limit}"),
             _ => continue,
-        });
+        };
+        violations.push(BoundViolation { field: "min", resource: name, message });
     }
     // Claims have only requests.
     let has_limits = kind != CLAIM_KIND;
     for (name, maximum) in parse_resource_list(item, "/max") {
         let bound = format!("maximum {name} usage per {kind} is {maximum}");
-        violations.push(match (requests.get(&name), limits.get(&name)) {
+        let message = match (requests.get(&name), limits.get(&name)) {
             (_, None) if has_limits => format!("{bound}.  No limit is specified"),
             (None, None) => format!("{bound}.  No request is specified"),
             (_, Some(limit)) if *limit > maximum => format!("{bound}, but limit is {limit}"),
             (Some(request), _) if *request > maximum => format!("{bound}, but request is {request}"),
             _ => continue,
-        });
+        };
+        violations.push(BoundViolation { field: "max", resource: name, message });
     }
     if !has_limits {
-        return;
+        return violations;
     }
     for (name, ratio) in parse_resource_list(item, "/maxLimitRequestRatio") {
         let bound = format!("{name} max limit to request ratio per {kind} is {ratio}");
         let milli_value = |list: &ResourceList| list.get(&name).map_or(0, |amount| amount.milli_value());
         let (request, limit) = (milli_value(requests), milli_value(limits));
         let provided_ratio = limit as f64 / request as f64;
-        if request == 0 {
-            violations.push(format!("{bound}, but no request is specified or request is 0"));
+        let message = if request == 0 {
+            format!("{bound}, but no request is specified or request is 0")
         } else if limit == 0 {
-            violations.push(format!("{bound}, but no limit is specified or limit is 0"));
+            format!("{bound}, but no limit is specified or limit is 0")
         } else if provided_ratio > ratio.milli_value() as f64 / 1000.0 {
-            violations.push(format!("{bound}, but provided ratio is {provided_ratio:.6}"));
-        }
+            format!("{bound}, but provided ratio is {provided_ratio:.6}")
+        } else {
+            continue;
+        };
+        violations.push(BoundViolation { field: "maxLimitRequestRatio", resource: name, message });
     }
+    violations
 }
 
 #[cfg(test)]

@@ -6,12 +6,13 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use machine_monitor::{
     ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ProblemKind, Remedy, RemedyCommand, UpdateImpact,
 };
+use parking_lot::Mutex;
 use resources::rules::ingress_classes::{
     AdoptedClass, IngressOwner, KUBERNETES_PATH_MATCHING, PATH_MATCHING_ANNOTATION, ingress_class_name,
 };
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 use serde_json::json;
-use store::{Kv, KvRecord, Store};
+use store::{Kv, KvRecord, Revision, Store};
 
 /// The version that began to match paths like Traefik, and to check the host names of status pages, also began to create this
 /// Service. Its creation therefore marks the upgrade, without a clock.
@@ -34,11 +35,32 @@ pub fn report_changed_behaviour(
     store: Store,
     registry: &ObjectFaultRegistry,
 ) -> ObjectFaultFinder {
+    let scan = Mutex::new(LimitRangeScan::default());
     registry.add_finder(move || {
         let mut faults = list_changed_ingresses(&store);
-        faults.extend(api_server.list_refusing_limit_ranges().iter().map(describe_limit_range));
+        let mut scan = scan.lock();
+        scan.update(&store, || api_server.list_refusing_limit_ranges());
+        faults.extend(scan.ranges.iter().map(describe_limit_range));
         faults
     })
+}
+
+/// Keeps its result until a LimitRange or a workload changes, because a scan decodes the workloads.
+#[derive(Default)]
+struct LimitRangeScan {
+    revisions: Vec<Revision>,
+    ranges: Vec<RefusingLimitRange>,
+}
+
+impl LimitRangeScan {
+    fn update(&mut self, kv: &dyn Kv, list_ranges: impl FnOnce() -> Vec<RefusingLimitRange>) {
+        let pages = ["/registry/core/limitranges/", "/registry/apps/"].map(|prefix| kv.list(prefix, None, 0));
+        let revisions: Vec<_> =
+            pages.iter().flat_map(|page| &page.records).map(|record| record.mod_revision).collect();
+        if revisions != self.revisions {
+            *self = Self { revisions, ranges: list_ranges() };
+        }
+    }
 }
 
 fn list_changed_ingresses(kv: &dyn Kv) -> Vec<ObjectFault> {
@@ -104,8 +126,31 @@ fn describe_limit_range(
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
+    use store::{InMemoryKv, KvWrite, Precondition, Txn};
 
     use super::*;
+
+    #[tokio::test]
+    async fn limit_ranges_are_scanned_only_after_a_relevant_change() {
+        let (kv, mut scan) = (InMemoryKv::default(), LimitRangeScan::default());
+        for (resource, value, expected) in [
+            ("core/limitranges", Some("1"), true),
+            ("apps/deployments", Some("1"), true),
+            ("core/pods", Some("1"), false),
+            ("apps/deployments", Some("2"), true),
+            ("core/limitranges", None, true),
+        ] {
+            let key = format!("/registry/{resource}/default/a");
+            let write = KvWrite { key, precondition: Precondition::Any, value: value.map(Into::into) };
+            kv.commit(Txn { writes: vec![write] }).await.unwrap();
+            let mut is_scanned = false;
+            scan.update(&kv, || {
+                is_scanned = true;
+                Vec::new()
+            });
+            assert_eq!(is_scanned, expected, "{resource} {value:?}");
+        }
+    }
 
     #[test]
     fn only_prefixes_of_ingresses_for_traefik_have_changed() {
