@@ -60,8 +60,8 @@ pub(crate) async fn refuse_foreign_host(
     }
     let message = format!(
         "The status page refuses the name {host}, because another web site could use it to read the page (DNS rebinding).\n\
-         Open the page with the address of a node, or sign in at /login. If the name is yours, add it to tls_san in /etc/bramble/config.toml, \
-         as in tls_san = [\"{host}\"], and run: systemctl restart bramble\n"
+         Open the page with the address of a node, or sign in at /login. If the name is yours, add {host} to the list \
+         spec.statusPage.hostNames with: kubectl edit clustersettings cluster\n"
     );
     (StatusCode::FORBIDDEN, Extension(RefusedHostName(host)), message).into_response()
 }

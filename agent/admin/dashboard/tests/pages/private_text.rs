@@ -126,7 +126,10 @@ async fn foreign_host_names_are_refused() {
             assert_eq!(get(path, host).await.status(), StatusCode::FORBIDDEN, "{host}{path}");
         }
     }
-    assert_contains(&read_text(get("/", "foreign.test:8080").await).await, &["tls_san = [\"foreign.test\"]"]);
+    assert_contains(
+        &read_text(get("/", "foreign.test:8080").await).await,
+        &["add foreign.test to the list spec.statusPage.hostNames"],
+    );
     for (token, status) in [("reader-token", 200), ("guest-token", 403), ("expired-token", 403)] {
         let authorization = format!("Bearer {token}");
         let headers = [("host", "foreign.test"), ("authorization", &authorization)];
