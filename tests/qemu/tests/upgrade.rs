@@ -368,7 +368,11 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     wait_until_window_reaches(&mut master, "node1")?;
     master.wait_for_reboot(10 * MINUTE)?;
     let message = format!("Version {version} was installed on node1, node2. A backup was made first");
-    println!("{}", master.wait_for_output(SHOW_WINDOW, &message, 15 * MINUTE)?);
+    master.wait_for_json(&format!("{SHOW_WINDOW} --json"), 15 * MINUTE, |record| {
+        record["lastResult"]["outcome"] == "installed"
+    })?;
+    let output = master.run_successfully(SHOW_WINDOW, MINUTE)?;
+    assert!(output.contains(&message), "{output}");
     for guest in [&mut worker, &mut master] {
         wait_until_slot_b_is_good(guest)?;
     }
@@ -393,7 +397,10 @@ fn check_requested_fall_back(master: &mut Guest, worker: &mut Guest) -> Result<(
     worker.wait_for_json("kube-config upgrade --status --json", 10 * MINUTE, |status| {
         status["slots"][0]["running"] == true && status["slots"][0]["state"] == "good"
     })?;
-    master.wait_for_output(&show("upgrade-result"), "rolled back. The shop is down.", MINUTE).map(drop)
+    let status =
+        master.wait_for_json(&show("upgrade-result"), MINUTE, |status| status["rolled_back"] == true)?;
+    assert!(status["progress"]["failed"].to_string().contains("rolled back. The shop is down."), "{status}");
+    Ok(())
 }
 
 /// The health check of the trial fails at once, because a drop-in leads it to a socket without an agent.
