@@ -1,11 +1,12 @@
 # shellcheck shell=bash
-# The version of the workspace, and the Debian locks that go with it. hack/image and hack/release source this file after
-# hack/lib/common.sh.
+# The version of the workspace, and the Debian locks that go with it. Scripts source this file after hack/lib/common.sh.
 
 # The scheduled refresh is weekly, so one refresh can fail without blocking a release.
 MAX_LOCK_AGE_DAYS=14
 # The lines of Cargo.toml that have the version, as an address for sed.
 WORKSPACE_PACKAGE='/^\[workspace.package\]/,/^$/'
+# The paths whose changes can change an image.
+IMAGE_SOURCES=(agent board-configs hack image-builder systemd Cargo.toml Cargo.lock)
 
 workspace_version() { sed -n "${WORKSPACE_PACKAGE}s/^version = \"\(.*\)\"/\1/p" "$REPO/Cargo.toml"; }
 
@@ -34,7 +35,7 @@ version_of_checkout() {
   suffix=$(package_suffix "$1") || exit
   if commit=$(git -C "$REPO" rev-parse --short=10 HEAD 2>/dev/null); then
     # New files count as changes, too, because recipes can include whole directories.
-    changes=$(git -C "$REPO" status --porcelain -- agent board-configs hack image-builder systemd Cargo.toml Cargo.lock)
+    changes=$(git -C "$REPO" status --porcelain -- "${IMAGE_SOURCES[@]}")
     if ! git -C "$REPO" describe --tags --exact-match --match "v$version" >/dev/null 2>&1; then
       version+="-g$commit"
     elif [ -z "$changes" ] && [ "$1" = "$REPO/image-builder" ]; then
