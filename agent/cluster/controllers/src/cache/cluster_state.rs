@@ -243,7 +243,7 @@ impl ClusterState {
             Change::Applied(object) if self.precedes_last_list(&object) => Vec::new(),
             Change::Applied(object) => self.apply_object(object, now),
             Change::Deleted(object) => {
-                let was_known = self.metadata.delete(object.kind(), object.meta());
+                let was_known = self.metadata.delete(object.kind(), object.meta(), now);
                 let (namespace, name) = namespaced_name(object.meta());
                 self.forget_object(&object);
                 if was_known {
@@ -284,14 +284,15 @@ impl ClusterState {
     fn apply_list(&mut self, kind: KindId, version: u64, objects: Vec<Object>, now: Instant) -> Vec<Diff> {
         let listed_names: HashSet<_> = objects.iter().map(|o| namespaced_name(o.meta())).collect();
         let missing_keys = self.metadata.find_missing(kind, version, &listed_names);
-        let mut diffs: Vec<Diff> = missing_keys.iter().filter_map(|key| self.remove_missing(key)).collect();
+        let mut diffs: Vec<Diff> =
+            missing_keys.iter().filter_map(|key| self.remove_missing(key, now)).collect();
         diffs.extend(objects.into_iter().flat_map(|object| self.apply_object(object, now)));
         self.list_versions.insert(kind, version);
         diffs
     }
 
-    fn remove_missing(&mut self, key: &ObjectKey) -> Option<Diff> {
-        let entry = self.metadata.remove_missing(key)?;
+    fn remove_missing(&mut self, key: &ObjectKey, now: Instant) -> Option<Diff> {
+        let entry = self.metadata.remove_missing(key, now)?;
         Some(self.remove_object(&entry))
     }
 

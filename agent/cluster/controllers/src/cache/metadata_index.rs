@@ -10,14 +10,18 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
     hash::{Hash, Hasher},
     sync::Arc,
+    time::Duration,
 };
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use tokio::time::Instant;
 
 use crate::cache::kind::{KindId, Object};
 
 /// Number of deleted objects that are remembered, so that a late response does not bring one of them back.
 const MAX_DELETED_UIDS: usize = 8192;
+/// A write times out long before this time. With only the limit above, the heap of a quiet leader would grow for months.
+const DELETED_UID_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The metadata of an object that the garbage collector and the namespace controller need.
 #[derive(Clone, Debug)]
@@ -87,7 +91,7 @@ pub(crate) struct MetadataIndex {
     delete_accepted: HashSet<String>,
     /// A hash table would double its size after hours, because removed uids leave tombstones.
     deleted_uids: BTreeSet<Arc<str>>,
-    deleted_uids_order: VecDeque<Arc<str>>,
+    deleted_uids_order: VecDeque<(Instant, Arc<str>)>,
 }
 
 impl MetadataIndex {
@@ -114,9 +118,9 @@ impl MetadataIndex {
     }
 
     /// Removes a deleted object. Returns `false` if the index did not contain it.
-    pub(crate) fn delete(&mut self, kind: KindId, meta: &ObjectMeta) -> bool {
+    pub(crate) fn delete(&mut self, kind: KindId, meta: &ObjectMeta, now: Instant) -> bool {
         let Some(uid) = &meta.uid else { return false };
-        self.remember_deleted(uid);
+        self.remember_deleted(uid, now);
         let Some(key) = self.get(uid).map(object_key) else { return false };
         key.0 == kind && self.remove(&key).is_some()
     }
@@ -143,9 +147,9 @@ impl MetadataIndex {
     }
 
     /// Removes an object that a list did not contain.
-    pub(crate) fn remove_missing(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
+    pub(crate) fn remove_missing(&mut self, key: &ObjectKey, now: Instant) -> Option<Arc<MetadataEntry>> {
         let entry = self.remove(key)?;
-        self.remember_deleted(&entry.uid);
+        self.remember_deleted(&entry.uid, now);
         Some(entry)
     }
 
@@ -189,19 +193,21 @@ impl MetadataIndex {
         self.by_key.insert(key, entry);
     }
 
-    fn remember_deleted(&mut self, uid: &str) {
+    fn remember_deleted(&mut self, uid: &str, now: Instant) {
         self.delete_accepted.remove(uid);
         let uid: Arc<str> = Arc::from(uid);
         if !self.deleted_uids.insert(Arc::clone(&uid)) {
             return;
         }
         // The oldest uid is removed first, because one more element would double the capacity of the queue.
-        if self.deleted_uids_order.len() >= MAX_DELETED_UIDS
-            && let Some(oldest) = self.deleted_uids_order.pop_front()
+        while let Some((deleted_at, oldest)) = self.deleted_uids_order.front()
+            && (self.deleted_uids_order.len() >= MAX_DELETED_UIDS
+                || *deleted_at + DELETED_UID_LIFETIME <= now)
         {
-            self.deleted_uids.remove(&oldest);
+            self.deleted_uids.remove(oldest);
+            self.deleted_uids_order.pop_front();
         }
-        self.deleted_uids_order.push_back(uid);
+        self.deleted_uids_order.push_back((now, uid));
     }
 
     fn remove(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
@@ -250,9 +256,18 @@ mod tests {
     fn deleted_uids_stay_within_their_limit() {
         let mut index = MetadataIndex::default();
         for number in (0..=MAX_DELETED_UIDS).chain([MAX_DELETED_UIDS]) {
-            index.remember_deleted(&number.to_string());
+            index.remember_deleted(&number.to_string(), Instant::now());
         }
         assert_eq!(["0", "1"].map(|uid| index.deleted_uids.contains(uid)), [false, true]);
         assert!(index.deleted_uids_order.capacity() < 2 * MAX_DELETED_UIDS);
+    }
+
+    #[test]
+    fn deleted_uids_expire() {
+        let (mut index, start) = (MetadataIndex::default(), Instant::now());
+        index.remember_deleted("a", start);
+        index.remember_deleted("b", start + DELETED_UID_LIFETIME / 2);
+        index.remember_deleted("c", start + DELETED_UID_LIFETIME);
+        assert_eq!(["a", "b", "c"].map(|uid| index.deleted_uids.contains(uid)), [false, true, true]);
     }
 }

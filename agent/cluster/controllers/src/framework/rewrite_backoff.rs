@@ -77,7 +77,11 @@ impl RewriteBackoff {
 
     /// Counts writes that have changed an object.
     pub(crate) fn record_write(&mut self, key: &ReconcileKey, fingerprint: u64, now: Instant) {
-        self.0.retain(|_, write| now.saturating_duration_since(write.last_time) < HISTORY_LIFETIME);
+        self.0.retain(|_, write| {
+            // Only a write that can be delayed has to outlast its delay.
+            let lifetime = if write.count < UNDELAYED_WRITES { STABLE_TIME } else { HISTORY_LIFETIME };
+            now.saturating_duration_since(write.last_time) < lifetime
+        });
         let previous = self.0.get(key).filter(|previous| previous.fingerprint == fingerprint);
         let (count, is_reported) =
             previous.map_or((0, false), |previous| (previous.count, previous.is_reported));
