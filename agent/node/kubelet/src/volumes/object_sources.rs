@@ -182,6 +182,17 @@ impl ApiObjectSources {
         self.cached_tokens.lock().retain(|(uid, ..), _| uid != pod_uid);
     }
 
+    /// Removes the cached ConfigMaps and Secrets of a pod's namespace, unless another pod of the node can need them.
+    pub fn remove_objects_of_pod(&self, pod_uid: &str, pods_of_node: &[Arc<Pod>]) {
+        let Some(pod) = pods_of_node.iter().find(|pod| pod.metadata.uid.as_deref() == Some(pod_uid)) else {
+            return;
+        };
+        let pod_namespace = &pod.metadata.namespace;
+        if pods_of_node.iter().filter(|other| other.metadata.namespace == *pod_namespace).count() == 1 {
+            self.cached_data.lock().retain(|(_, namespace, _), _| Some(namespace) != pod_namespace.as_ref());
+        }
+    }
+
     /// Renews all tokens at the next check, and keeps them until then.
     fn expire_cached_tokens(&self) {
         let now = Instant::now();
@@ -446,6 +457,20 @@ mod tests {
         wait_until_idle().await;
         assert_eq!(api.watch_count(), 0);
         assert_eq!(new_listener().next().await, Some(()), "a new watch begins");
+    }
+
+    #[tokio::test]
+    async fn cached_objects_are_removed_with_the_last_pod_of_their_namespace() {
+        let sources = ApiObjectSources::new(FakeApi::new().client());
+        let pods = [("1", "a"), ("2", "a"), ("3", "b")].map(|(uid, namespace)| {
+            sources.cache_or_reuse("secret", namespace, "s", Ok(Some(ObjectData::default()))).unwrap();
+            let pod = json!({"metadata": {"uid": uid, "namespace": namespace}});
+            Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
+        });
+        sources.remove_objects_of_pod("1", &pods);
+        sources.remove_objects_of_pod("3", &pods);
+        let namespaces: Vec<String> = sources.cached_data.lock().keys().map(|key| key.1.clone()).collect();
+        assert_eq!(namespaces, ["a"]);
     }
 
     #[test]
