@@ -402,9 +402,13 @@ fn oci_resources(spec: &ContainerSpec, context: &SpecContext) -> Value {
         resources["memory"] = json!({ "limit": limit });
         if context.cgroup_v2 {
             // Otherwise libcontainer would leave swap unlimited.
-            let settings = [cgroup::V2_SWAP_SETTING, cgroup::V2_OOM_GROUP_SETTING];
-            unified.extend(settings.map(|(file, value)| (file.to_owned(), json!(value))));
+            let (file, value) = cgroup::V2_SWAP_SETTING;
+            unified.insert(file.to_owned(), json!(value));
         }
+    }
+    if context.cgroup_v2 {
+        let (file, value) = cgroup::V2_OOM_GROUP_SETTING;
+        unified.insert(file.to_owned(), json!(value));
     }
     if !cpu.is_empty() {
         resources["cpu"] = cpu.into();

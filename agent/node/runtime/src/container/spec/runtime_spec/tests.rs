@@ -65,6 +65,9 @@ fn resources_match_cgroup_version() {
     assert_eq!(v2["linux"]["resources"]["unified"]["memory.swap.max"], "0");
     assert!(v1["linux"]["resources"].get("unified").is_none());
     let mut spec = container_spec();
+    spec.resources.memory_limit = None;
+    let unlimited = generate_oci_spec(&spec, &spec_context(true));
+    assert_eq!(unlimited["linux"]["resources"]["unified"]["memory.oom.group"], "1");
     spec.resources.cpu_shares = Some(512);
     assert_eq!(
         generate_oci_spec(&spec, &spec_context(true))["linux"]["resources"]["unified"]["cpu.weight"],
