@@ -14,6 +14,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 use crate::api::{CgroupUsage, LinuxContainerResources, RuntimeError};
 
 pub(crate) const CGROUP_MOUNT_POINT: &str = "/sys/fs/cgroup";
@@ -44,11 +46,14 @@ pub(crate) const V2_SWAP_SETTING: (&str, &str) = ("memory.swap.max", "0");
 /// Disables swap on cgroup v1, where new cgroups inherit the setting. The kernel ignores it when the whole machine is out of
 /// memory.
 const V1_SWAP_SETTING: (&str, &str) = ("memory.swappiness", "0");
-/// Written together with the memory limit of a container: makes the OOM killer end the whole container, because
-/// it is of no use without some of its processes.
+/// Makes the OOM killer end a whole container, as upstream's kubelet does. A container that leaks processes would otherwise
+/// replace each killed process, and keep the node out of memory.
 pub(crate) const V2_OOM_GROUP_SETTING: (&str, &str) = ("memory.oom.group", "1");
 /// How often `kill_all_processes` sends SIGKILL before it reports an error.
 const MAX_KILL_ATTEMPTS: usize = 200;
+
+/// Keeps memory compression from overwriting the limits that all pods have just got because of a new swap file.
+static PARENT_LIMITS_LOCK: Mutex<()> = Mutex::new(());
 
 /// The controller, name and content of a file in a cgroup.
 type CgroupSetting = (&'static str, &'static str, String);
@@ -183,7 +188,7 @@ impl CgroupHierarchy {
         resources: &LinuxContainerResources,
     ) -> Result<(), RuntimeError> {
         let mut settings = self.resource_settings(resources);
-        if self.is_v2() && resources.memory_limit.is_some() {
+        if self.is_v2() {
             let (file, value) = V2_OOM_GROUP_SETTING;
             settings.push(("memory", file, value.to_owned()));
         }
@@ -200,6 +205,7 @@ impl CgroupHierarchy {
     ) -> Result<(), RuntimeError> {
         self.create_parent_cgroup(path)
             .map_err(|e| RuntimeError::NodeFailure(format!("create cgroup {path}: {e}")))?;
+        let _lock = PARENT_LIMITS_LOCK.lock();
         // Swap has to end even if the new memory limit is refused.
         let (swap_settings, other_settings) = self
             .resource_settings(resources)

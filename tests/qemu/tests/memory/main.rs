@@ -20,6 +20,7 @@ fn x86_card_compresses_idle_pods_and_evicts_a_leak() -> Result<()> {
         "check_idle_pods_exceed_the_memory",
         "check_limit_includes_compressed_pages",
         "check_only_the_leak_is_evicted",
+        "check_leak_is_contained_without_the_agent",
         "check_swap_file_ends_swapping",
         "check_setting_ends_swapping",
     ] {

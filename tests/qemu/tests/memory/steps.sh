@@ -4,6 +4,7 @@ set -eEu
 trap 'echo "failed in line $LINENO: $BASH_COMMAND"' ERR
 CONTROL=/run/memory-test
 PODS=/sys/fs/cgroup/bramble/kubepods
+ALLOWANCE='[1-9][0-9]*'
 
 print_pod() {
   mkfifo "$CONTROL/$1"
@@ -25,8 +26,9 @@ END
 }
 
 pod_field() { kubectl get pod "$1" -o "jsonpath={$2}"; }
-swap_mib() { echo $(($(cat "$(find $PODS -name "pod$(pod_field "$1" .metadata.uid)")/memory.swap.current") >> 20)); }
-wait_for_swap_limit() { until grep -qx "$1" $PODS/memory.swap.max; do sleep 1; done; }
+pod_cgroup() { find $PODS -name "pod$(pod_field "$1" .metadata.uid)"; }
+swap_mib() { echo $(($(cat "$(pod_cgroup "$1")/memory.swap.current") >> 20)); }
+wait_for_swap_limit() { until grep -Eqx "$1" $PODS/memory.swap.max; do sleep 1; done; }
 
 # A pod that grows faster than the emulated processor compresses would rightly be evicted. The threshold is 96 MiB.
 wait_for_compression() {
@@ -49,7 +51,7 @@ check_protection() {
   grep -F '[zstd]' /sys/block/zram0/comp_algorithm
   grep -vx 0 /sys/fs/cgroup/system.slice/memory.min
   grep -vx 0 /sys/fs/cgroup/system.slice/bramble.service/memory.min
-  wait_for_swap_limit max
+  wait_for_swap_limit "$ALLOWANCE"
 }
 
 start_pods() {
@@ -58,7 +60,7 @@ start_pods() {
   {
     print_pod guaranteed 'limits: {cpu: 500m, memory: 64Mi}'
     print_pod limited 'limits: {memory: 368Mi}'
-    for name in idle1 idle2 idle3 leak; do print_pod $name ''; done
+    for name in idle1 idle2 idle3 leak leak2; do print_pod $name ''; done
   } | kubectl create --validate=false -f -
   kubectl wait --for=condition=Ready --timeout=10m pods --all
 }
@@ -68,7 +70,7 @@ check_idle_pods_exceed_the_memory() {
   allocate guaranteed 2
   allocate limited 22
   for name in idle1 idle2 idle3; do allocate $name 15; done
-  [ "$(kubectl get pods | grep -c Running)" = 6 ]
+  [ "$(kubectl get pods | grep -c Running)" = 7 ]
   [ "$(swap_mib guaranteed)" = 0 ]
 }
 
@@ -85,6 +87,22 @@ check_only_the_leak_is_evicted() {
   kubectl wait --for=jsonpath=.status.phase=Failed --timeout=10m pod leak
   [ "$(pod_field leak .status.reason)" = Evicted ]
   kubectl wait --for=condition=MemoryPressure=false --timeout=5m nodes --all
+  [ "$(kubectl get pods | grep -c Running)" = 5 ]
+}
+
+# The paused agent stands for an agent that is starved or restarts. The machine itself must not run out of memory.
+check_leak_is_contained_without_the_agent() {
+  local agent cgroup
+  agent=$(systemctl show -P MainPID bramble) cgroup=$(pod_cgroup leak2)
+  head -c 1M /dev/urandom >$CONTROL/random
+  kill -STOP "$agent"
+  echo 'while cat /control/random{,,,}{,,,}; do :; done | dd bs=900M count=1 iflag=fullblock | sleep inf &' >$CONTROL/leak2
+  while grep -qx 'populated 1' "$cgroup/cgroup.events"; do sleep 1; done
+  # If the leak has stalled at the limit, the watchdog has replaced the agent, and the new agent has evicted the pod.
+  kill -CONT "$agent" || true
+  [[ $(dmesg) != *global_oom* ]]
+  until [ "$(pod_field leak2 .status.phase)" = Failed ]; do sleep 5; done
+  [[ $(pod_field leak2 ..reason) =~ OOMKilled|Evicted ]]
   [ "$(kubectl get pods | grep -c Running)" = 4 ]
 }
 
@@ -95,7 +113,7 @@ check_swap_file_ends_swapping() {
   swapon $file
   wait_for_swap_limit 0
   swapoff $file
-  wait_for_swap_limit max
+  wait_for_swap_limit "$ALLOWANCE"
 }
 
 check_setting_ends_swapping() {

@@ -173,6 +173,11 @@ impl NodeAllocatable {
         NodeAllocatable { limit, allocatable: limit.without(eviction_threshold), ignores_reserved_memory }
     }
 
+    /// Returns the most memory that all pods can use together, in bytes.
+    pub fn memory_limit(&self) -> u64 {
+        self.limit.memory_bytes
+    }
+
     /// Returns the settings of the cgroup that contains all pods. Without `allow_swap`, no pod below it can swap.
     pub fn pods_cgroup_settings(&self, allow_swap: bool) -> LinuxContainerResources {
         let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::background::BACKGROUND_CGROUP;
 use super::stats::parse_pressure;
 use super::zram::ZramSwap;
-use super::{CGROUP_MOUNT_POINT, parse_value_of_key, read_number, read_value_of_key};
+use super::{CGROUP_MOUNT_POINT, PARENT_LIMITS_LOCK, parse_value_of_key, read_number, read_value_of_key};
 
 /// The gain is measured after each step, so that little time is spent on incompressible data.
 const STEP_BYTES: u64 = 1 << 20;
@@ -25,6 +25,9 @@ const MAX_IDLE_STALL_PERCENT: f64 = 1.0;
 const RESIDENT_DIVISOR: u64 = 6;
 /// The swap space divided by this number stays free, so that a backup can compress those pages too.
 const SPARE_SWAP_DIVISOR: u64 = 8;
+/// The kernel may swap this much until the agent renews the allowance. Without a limit, the kernel would spend minutes on moving
+/// an incompressible leak into zram, where the leak occupies as much memory and belongs to no cgroup.
+const SWAP_ALLOWANCE_BYTES: u64 = 16 << 20;
 
 /// Without this lock, the check of limits could count a page twice while another thread compresses it.
 static COMPRESSION_LOCK: Mutex<()> = Mutex::new(());
@@ -115,6 +118,7 @@ impl AnonymousMemory {
 /// block.
 #[derive(Debug)]
 pub struct MemoryCompressor {
+    root: PathBuf,
     zram: ZramSwap,
     pods_dir: PathBuf,
     background_dir: PathBuf,
@@ -138,6 +142,7 @@ impl MemoryCompressor {
         let is_supported = mount_point.join("memory.reclaim").exists()
             && read_pressure(&mount_point, "memory.pressure").is_some();
         (is_supported && !is_limited).then(|| Self {
+            root: root.to_owned(),
             zram,
             pods_dir: join(&node_dir, pods_cgroup),
             background_dir: node_dir.join(BACKGROUND_CGROUP),
@@ -148,6 +153,26 @@ impl MemoryCompressor {
     pub fn cost_of_swapped_byte(&self) -> f64 {
         let usage = self.zram.read_usage().filter(|usage| usage.memory_bytes < usage.original_bytes);
         usage.map_or(1.0, |usage| usage.memory_bytes as f64 / usage.original_bytes as f64)
+    }
+
+    /// Returns the uncompressed memory of all pods, without cached files.
+    pub fn read_memory_of_pods(&self) -> Option<u64> {
+        read_memory_without_cache(&self.pods_dir)
+    }
+
+    /// Returns the memory of the [`crate::BackgroundCgroup`], without cached files.
+    pub fn read_background_memory(&self) -> u64 {
+        read_memory_without_cache(&self.background_dir).unwrap_or(0)
+    }
+
+    /// Limits the uncompressed memory of all pods, and how much more the kernel may swap. The kernel enforces both limits while
+    /// the agent is late or restarts.
+    pub fn limit_growth_of_pods(&self, memory_bytes: Option<u64>) -> io::Result<()> {
+        let _lock = PARENT_LIMITS_LOCK.lock();
+        let swapped_bytes = read_number(&self.pods_dir.join("memory.swap.current"));
+        let Some(swapped_bytes) = ZramSwap::detect(&self.root).and(swapped_bytes) else { return Ok(()) };
+        fs::write(self.pods_dir.join("memory.swap.max"), (swapped_bytes + SWAP_ALLOWANCE_BYTES).to_string())?;
+        memory_bytes.map_or(Ok(()), |bytes| fs::write(self.pods_dir.join("memory.max"), bytes.to_string()))
     }
 
     /// Reclaims about `wanted_bytes`, from each container in proportion to its size. Returns the reclaimed bytes without those
@@ -186,7 +211,10 @@ impl MemoryCompressor {
     /// Returns false if the kernel found no pages, or if the pages were incompressible.
     fn compress_step(&self, container: &AnonymousMemory) -> bool {
         let before = self.zram.read_usage();
-        let result = container.allow_swap().and_then(|()| container.reclaim_step());
+        let result = self
+            .limit_growth_of_pods(None)
+            .and_then(|()| container.allow_swap())
+            .and_then(|()| container.reclaim_step());
         let may_be_incompressible = before
             .zip(self.zram.read_usage())
             .is_none_or(|(before, after)| after.has_stored_incompressible_pages_since(before));
@@ -245,6 +273,13 @@ impl MemoryCompressor {
 /// Unlike a signal, the OOM killer leaves a record in the cgroup, from which the reason `OOMKilled` is derived.
 fn invoke_oom_killer(dir: &Path) -> io::Result<()> {
     ["memory.swap.max", "memory.max"].iter().try_for_each(|file| fs::write(dir.join(file), "0"))
+}
+
+/// Reads a single file, because a cache that shrinks between two reads would result in a limit below the usage.
+fn read_memory_without_cache(dir: &Path) -> Option<u64> {
+    let statistics = fs::read_to_string(dir.join("memory.stat")).ok()?;
+    let keys = ["active_anon", "inactive_anon", "unevictable", "kernel", "sock"];
+    keys.iter().map(|key| parse_value_of_key(&statistics, key)).sum()
 }
 
 fn list_cgroups(parent: PathBuf) -> impl Iterator<Item = PathBuf> {
@@ -385,6 +420,28 @@ mod tests {
                 swap_limit
             );
         }
+    }
+
+    #[test]
+    fn swap_allowance_is_renewed_until_a_swap_file_appears() {
+        let machine = FakeMachine::new();
+        machine.add_pod("burstable/pod1", 0, 0);
+        let set = |file, bytes: u64| machine.write(&format!("{PODS_DIR}/{file}"), &bytes.to_string());
+        let read_limits = || {
+            ["memory.max", "memory.swap.max"]
+                .map(|file| read_number(&machine.0.path().join(PODS_DIR).join(file)).unwrap() >> 20)
+        };
+        let compressor = machine.detect().unwrap();
+        set("memory.swap.current", 0);
+        compressor.limit_growth_of_pods(Some(500 << 20)).unwrap();
+        assert_eq!(read_limits(), [500, 16]);
+        set("memory.swap.current", 16 << 20);
+        compressor.compress(STEP_BYTES, CompressionScope::AllContainers);
+        assert_eq!(read_limits(), [500, 32]);
+        machine.write("proc/swaps", &format!("{SWAPS}/var/swap file 1000 0 -2\n"));
+        set("memory.swap.max", 0);
+        compressor.limit_growth_of_pods(Some(600 << 20)).unwrap();
+        assert_eq!(read_limits(), [500, 0]);
     }
 
     #[test]

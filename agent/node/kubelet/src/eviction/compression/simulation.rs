@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use runtime::PagingCounters;
 
-use super::policy::{CompressionPolicy, MemoryLevel, MemoryVerdict};
+use super::policy::{CompressionPolicy, MemoryLevel, MemoryVerdict, compute_pods_limit};
 
 const SECOND: Duration = Duration::from_secs(1);
 const COMPRESSED_PER_SECOND: u64 = 15;
@@ -91,6 +91,18 @@ fn leak_of_any_speed_is_evicted_soon_after_the_threshold() {
         let eviction = board.run(|board, _| board.incompressible += leak_per_second).unwrap();
         assert!(seconds.contains(&eviction), "{leak_per_second} MiB/s: {eviction}");
     }
+}
+
+#[test]
+fn limit_of_pods_leaves_memory_to_the_system_and_kills_no_pod_at_once() {
+    let limit = |used: u64, available: u64| {
+        compute_pods_limit(used << 20, available << 20, 96 << 20, 800 << 20).map(|bytes| bytes >> 20)
+    };
+    assert_eq!(limit(0, 860), Some(800));
+    assert_eq!(limit(300, 192), Some(460), "zram has the rest");
+    assert_eq!(limit(444, 48), Some(460), "the limit does not follow a leak");
+    assert_eq!(limit(300, 10), Some(316), "the system has used up the memory");
+    assert_eq!(limit(810, 50), None, "the owner has raised the reserve");
 }
 
 #[test]
