@@ -421,7 +421,10 @@ impl LocalNode {
 
     /// Forgets a pod whose worker has finished.
     pub(crate) fn remove_pod(&self, uid: &str) {
-        self.pod_workers.lock().remove(uid);
+        let handle = self.pod_workers.lock().remove(uid);
+        if let Some(namespace) = handle.and_then(|handle| handle.pod.metadata.namespace.clone()) {
+            self.sources.remove_unused_objects(&namespace, &self.pods());
+        }
         self.resources_released.send_replace(());
     }
 

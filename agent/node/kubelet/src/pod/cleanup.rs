@@ -123,7 +123,6 @@ pub async fn remove_pod_data(node: &LocalNode, uid: &str, dir: &PodDir) {
         }
     }
     node.sources.remove_tokens_of_pod(uid);
-    node.sources.remove_objects_of_pod(uid, &node.pods());
     let path = dir.path().to_owned();
     let (logs, pod) = (node.config.log_directories.clone(), uid.to_owned());
     let remove_files = move || {

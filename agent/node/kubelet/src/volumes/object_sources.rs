@@ -182,14 +182,10 @@ impl ApiObjectSources {
         self.cached_tokens.lock().retain(|(uid, ..), _| uid != pod_uid);
     }
 
-    /// Removes the cached ConfigMaps and Secrets of a pod's namespace, unless another pod of the node can need them.
-    pub fn remove_objects_of_pod(&self, pod_uid: &str, pods_of_node: &[Arc<Pod>]) {
-        let Some(pod) = pods_of_node.iter().find(|pod| pod.metadata.uid.as_deref() == Some(pod_uid)) else {
-            return;
-        };
-        let pod_namespace = &pod.metadata.namespace;
-        if pods_of_node.iter().filter(|other| other.metadata.namespace == *pod_namespace).count() == 1 {
-            self.cached_data.lock().retain(|(_, namespace, _), _| Some(namespace) != pod_namespace.as_ref());
+    /// Removes the cached ConfigMaps and Secrets of a namespace, unless a pod of the node can need them.
+    pub fn remove_unused_objects(&self, namespace: &str, pods_of_node: &[Arc<Pod>]) {
+        if !pods_of_node.iter().any(|pod| pod.metadata.namespace.as_deref() == Some(namespace)) {
+            self.cached_data.lock().retain(|(_, cached_namespace, _), _| cached_namespace != namespace);
         }
     }
 
@@ -467,8 +463,8 @@ mod tests {
             let pod = json!({"metadata": {"uid": uid, "namespace": namespace}});
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         });
-        sources.remove_objects_of_pod("1", &pods);
-        sources.remove_objects_of_pod("3", &pods);
+        sources.remove_unused_objects("a", &pods[1..]);
+        sources.remove_unused_objects("b", &pods[1..2]);
         let namespaces: Vec<String> = sources.cached_data.lock().keys().map(|key| key.1.clone()).collect();
         assert_eq!(namespaces, ["a"]);
     }
