@@ -28,8 +28,8 @@ REGISTRY = "localhost:5000"
 CLUSTER_DNS = ("10.0.0.10", 53)
 TRIAL_LABEL = "trial"
 WEB_SERVER = "mkdir /www; echo ok >/www/index.html; httpd -p 80 -h /www; echo started; exec sleep 9999999"
-# Upstream's and Bramble's lifetime of an event, and the time that the leader gets for deleting it.
-EVENT_SECONDS = 3600 + 60
+# The age at which the load deletes events. The heap fragments until all events have been replaced about three times.
+EVENT_SECONDS = 600
 
 
 def request_site(node: int, host: str) -> int:
@@ -186,15 +186,16 @@ class AgeingLoad:
 
         retry_until_true("the end of the round's pods", is_finished, POLL_SECONDS)
 
-    def delete_overdue_events(self) -> None:
-        """A new leader starts the lifetime of each event again, which would look like growth for an hour."""
+    def delete_old_events(self) -> None:
+        """Leaves one event in 16 to the leader's timers."""
         oldest = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - EVENT_SECONDS))
         continuation = ""
         while True:
             page = self.api.request("GET", f"{CORE_API}/events?limit=500&continue={quote(continuation)}")
             with self.api.connect() as connection:
-                for event in (event["metadata"] for event in page["items"] if event["metadata"]["creationTimestamp"] < oldest):
-                    connection.request("DELETE", f"{CORE_API}/events/{event['name']}")
-                    connection.getresponse().read()
+                for event in (item["metadata"] for item in page["items"]):
+                    if event["creationTimestamp"] < oldest and not event["uid"].endswith("0"):
+                        connection.request("DELETE", f"{CORE_API}/events/{event['name']}")
+                        connection.getresponse().read()
             if not (continuation := page["metadata"].get("continue")):
                 return

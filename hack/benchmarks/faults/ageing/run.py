@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.board.connection import STEP_ERRORS, STEP_TIMEOUT, entered_lan
 from benchmarks.cluster import HEAP_TRIM_SECONDS
 from benchmarks.faults.ageing import growth, node_usage
-from benchmarks.faults.ageing.load import EVENT_SECONDS, NODES, AgeingLoad, serve_upstream_dns
+from benchmarks.faults.ageing.load import NODES, AgeingLoad, serve_upstream_dns
 from benchmarks.harness import lab
 
 ROUND_SECONDS = 60
@@ -55,16 +55,15 @@ def record_samples(minutes: int, path: Path) -> None:
     threading.Thread(target=serve_upstream_dns, daemon=True).start()
     load = AgeingLoad()
     load.set_up()
-    start, term, election_time = time.monotonic(), read_metrics(1)["term"], None
+    start = time.monotonic()
     with path.open("w") as output:
         # After a slow round, the next rounds start without a pause until the run is on schedule again.
         for number in range(minutes):
             time.sleep(max(0, start + number * ROUND_SECONDS - time.monotonic()))
             if time.monotonic() > start + minutes * ROUND_SECONDS:
                 break
-            if election_time and start < time.monotonic() - EVENT_SECONDS < election_time:
-                with counted_failure(load):
-                    load.delete_overdue_events()
+            with counted_failure(load):
+                load.delete_old_events()
             for step in (load.roll_out, load.cut_sessions, load.request_names, load.try_application, load.run_jobs):
                 with counted_failure(load):
                     step(number)
@@ -73,8 +72,6 @@ def record_samples(minutes: int, path: Path) -> None:
                 time.sleep(HEAP_TRIM_SECONDS)
                 sample = take_sample(load, time.monotonic() - start)
                 print(json.dumps(sample), file=output, flush=True)
-                if sample["nodes"][0]["term"] != term:
-                    term, election_time = sample["nodes"][0]["term"], time.monotonic()
 
 
 def measure_ageing(args: argparse.Namespace) -> tuple[str, list[str]]:
@@ -82,9 +79,11 @@ def measure_ageing(args: argparse.Namespace) -> tuple[str, list[str]]:
     with a volume and a site. Clients cut sessions of `exec` and `logs`, and request new hosts and DNS names. Then the nodes rest
     and are measured. The heap is a process's anonymous memory.
 
-    Events are kept for an hour, so growth is measured from minute 70. It is the median slope between all pairs of samples that
-    have the same leader. A row shows the node that grew most. The limits are the resolution of the run: two hours cannot detect
-    a leak of less than 1 KiB for each Job. A longer run has lower limits. Rows without a limit count what a cluster
+    The heap fragments while new events replace the first events. With their lifetime of an hour, that would outlast the run, so
+    the load deletes 15 of 16 events after ten minutes. The other events expire, so growth is measured from minute 70.
+    Growth is the median slope between all pairs of samples that have the same leader. A row shows the node that grew most.
+    The limits are the resolution of the run: two hours cannot detect a leak of less than 1 KiB for each Job.
+    A longer run has lower limits. Rows without a limit count what a cluster
     [keeps on purpose](decisions.md#what-a-cluster-keeps-over-time)."""
     path = Path(args.samples or lab.REPO / f"out/ageing-{lab.CLUSTER.name}.jsonl")
     if not args.samples:
