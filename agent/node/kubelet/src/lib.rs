@@ -155,6 +155,11 @@ impl KubeletConfig {
         detect_memory_compressor(self.pod_swap, &self.cgroup_root)
     }
 
+    /// With `pod_swap = true`, the owner has allowed the kernel to swap without a limit.
+    pub(crate) fn adapts_limits_to_compression(&self) -> bool {
+        self.pod_swap.is_none()
+    }
+
     /// All current addresses of the node, its main address first.
     pub(crate) fn current_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.addresses.clone();

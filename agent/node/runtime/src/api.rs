@@ -154,6 +154,9 @@ pub struct LinuxContainerResources {
     /// Whether a cgroup with a memory limit can use swap. This does not apply to containers.
     #[serde(default)]
     pub allow_swap: bool,
+    /// Leaves the limits of memory and swap to [`crate::MemoryCompressor::limit_growth_of_pods`]. This does not apply to containers.
+    #[serde(skip)]
+    pub keeps_memory_limits: bool,
     /// Maximum number of processes and threads.
     pub pids_limit: Option<i64>,
     /// Written to the `oom_score_adj` file of the container's main process.

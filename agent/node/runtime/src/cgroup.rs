@@ -274,6 +274,7 @@ impl CgroupHierarchy {
             }
             (shares, settings)
         };
+        settings.retain(|(controller, ..)| !resources.keeps_memory_limits || *controller != "memory");
         settings.extend(weight);
         settings.extend(resources.pids_limit.map(|limit| ("pids", "pids.max", limit.to_string())));
         settings
@@ -515,6 +516,8 @@ mod tests {
             format_settings(&v2, &common_limit),
             ["cpu.max=max 100000", "memory.max=4096", "memory.swap.max=max"]
         );
+        let adapted_limit = LinuxContainerResources { keeps_memory_limits: true, ..Default::default() };
+        assert_eq!(format_settings(&v2, &adapted_limit), ["cpu.max=max 100000"]);
         let v1 = CgroupHierarchy::V1(Vec::new());
         assert_eq!(
             format_settings(&v1, &common_limit),

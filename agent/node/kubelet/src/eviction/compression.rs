@@ -69,7 +69,9 @@ impl CompressionManager {
         let available = available_on_machine + background_bytes;
         let hard_threshold = config.eviction.hard_threshold(EvictionSignal::MemoryAvailable, memory.capacity);
         let limit = used.and_then(|used| compute_pods_limit(used, available, hard_threshold, fixed_limit));
-        let result = compressor.limit_growth_of_pods(limit);
+        let result = limit
+            .filter(|_| config.adapts_limits_to_compression())
+            .map_or(Ok(()), |bytes| compressor.limit_growth_of_pods(bytes));
         if !std::mem::replace(&mut self.has_failed_to_limit, result.is_err())
             && let Err(error) = result
         {

@@ -45,7 +45,11 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
             let memory = format_size(machine.memory_bytes);
             tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
         }
-        let limits = allocatable.pods_cgroup_settings(node.config.pod_swap.unwrap_or(compression));
+        let mut limits = allocatable.pods_cgroup_settings(node.config.pod_swap == Some(true));
+        if compression && node.config.adapts_limits_to_compression() {
+            // The fixed limit would release a leak that the previous agent has contained.
+            (limits.memory_limit, limits.keeps_memory_limits) = (None, true);
+        }
         let result = set_node_limits(node, &limits).await;
         match &result {
             Ok(()) => tracing::info!(compression, "limited memory of pods"),

@@ -167,7 +167,17 @@ impl MemoryCompressor {
 
     /// Limits the uncompressed memory of all pods, and how much more the kernel may swap. The kernel enforces both limits while
     /// the agent is late or restarts.
-    pub fn limit_growth_of_pods(&self, memory_bytes: Option<u64>) -> io::Result<()> {
+    pub fn limit_growth_of_pods(&self, memory_bytes: u64) -> io::Result<()> {
+        self.write_limits_of_pods(Some(memory_bytes))
+    }
+
+    /// Unlimited swap stays unlimited.
+    fn renew_swap_allowance(&self) -> io::Result<()> {
+        read_number(&self.pods_dir.join("memory.swap.max"))
+            .map_or(Ok(()), |_| self.write_limits_of_pods(None))
+    }
+
+    fn write_limits_of_pods(&self, memory_bytes: Option<u64>) -> io::Result<()> {
         let _lock = PARENT_LIMITS_LOCK.lock();
         let swapped_bytes = read_number(&self.pods_dir.join("memory.swap.current"));
         let Some(swapped_bytes) = ZramSwap::detect(&self.root).and(swapped_bytes) else { return Ok(()) };
@@ -212,7 +222,7 @@ impl MemoryCompressor {
     fn compress_step(&self, container: &AnonymousMemory) -> bool {
         let before = self.zram.read_usage();
         let result = self
-            .limit_growth_of_pods(None)
+            .renew_swap_allowance()
             .and_then(|()| container.allow_swap())
             .and_then(|()| container.reclaim_step());
         let may_be_incompressible = before
@@ -279,7 +289,9 @@ fn invoke_oom_killer(dir: &Path) -> io::Result<()> {
 fn read_memory_without_cache(dir: &Path) -> Option<u64> {
     let statistics = fs::read_to_string(dir.join("memory.stat")).ok()?;
     let keys = ["active_anon", "inactive_anon", "unevictable", "kernel", "sock"];
-    keys.iter().map(|key| parse_value_of_key(&statistics, key)).sum()
+    let bytes: Option<u64> = keys.iter().map(|key| parse_value_of_key(&statistics, key)).sum();
+    // This key exists if huge pages count towards the limit.
+    Some(bytes? + parse_value_of_key(&statistics, "hugetlb").unwrap_or(0))
 }
 
 fn list_cgroups(parent: PathBuf) -> impl Iterator<Item = PathBuf> {
@@ -433,14 +445,14 @@ mod tests {
         };
         let compressor = machine.detect().unwrap();
         set("memory.swap.current", 0);
-        compressor.limit_growth_of_pods(Some(500 << 20)).unwrap();
+        compressor.limit_growth_of_pods(500 << 20).unwrap();
         assert_eq!(read_limits(), [500, 16]);
         set("memory.swap.current", 16 << 20);
         compressor.compress(STEP_BYTES, CompressionScope::AllContainers);
         assert_eq!(read_limits(), [500, 32]);
         machine.write("proc/swaps", &format!("{SWAPS}/var/swap file 1000 0 -2\n"));
         set("memory.swap.max", 0);
-        compressor.limit_growth_of_pods(Some(600 << 20)).unwrap();
+        compressor.limit_growth_of_pods(600 << 20).unwrap();
         assert_eq!(read_limits(), [500, 0]);
     }
 

@@ -25,14 +25,14 @@ const MIN_THRASHING_BYTES_PER_SECOND: u64 = MIB;
 /// The system keeps the eviction threshold divided by this number. Pods are evicted at once at half of the threshold, so an
 /// eviction comes before the OOM killer.
 const SYSTEM_SHARE_DIVISOR: u64 = 3;
-/// Pods keep this much room for their code while the system uses up the memory.
+/// A new limit with less room would take the cached code from the pods, or kill a pod before an eviction.
 const MIN_ROOM_OF_PODS: u64 = 16 * MIB;
 
 /// Returns `memory.max` for all pods, so that they reach their limit before the machine runs out of memory. The fixed limit cannot
-/// ensure that, because zram is outside of the cgroup. Returns `None` if the limit would kill a pod at once. Amounts are bytes.
+/// ensure that, because zram is outside of the cgroup. Returns `None` if the current limits have to stay. Amounts are bytes.
 pub(super) fn compute_pods_limit(used: u64, available: u64, threshold: u64, fixed_limit: u64) -> Option<u64> {
-    let room = available.saturating_sub(threshold / SYSTEM_SHARE_DIVISOR).max(MIN_ROOM_OF_PODS);
-    (used < fixed_limit).then_some(fixed_limit.min(used + room))
+    let limit = fixed_limit.min(used + available.saturating_sub(threshold / SYSTEM_SHARE_DIVISOR));
+    (limit >= used + MIN_ROOM_OF_PODS).then_some(limit)
 }
 
 /// The node's memory in bytes.

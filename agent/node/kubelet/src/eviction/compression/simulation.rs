@@ -101,8 +101,9 @@ fn limit_of_pods_leaves_memory_to_the_system_and_kills_no_pod_at_once() {
     assert_eq!(limit(0, 860), Some(800));
     assert_eq!(limit(300, 192), Some(460), "zram has the rest");
     assert_eq!(limit(444, 48), Some(460), "the limit does not follow a leak");
-    assert_eq!(limit(300, 10), Some(316), "the system has used up the memory");
-    assert_eq!(limit(810, 50), None, "the owner has raised the reserve");
+    assert_eq!(limit(460, 32), None, "the leak has reached the limit");
+    assert_eq!(limit(300, 10), None, "the system has used up the memory");
+    assert_eq!(limit(799, 100), None, "the owner has raised the reserve");
 }
 
 #[test]
