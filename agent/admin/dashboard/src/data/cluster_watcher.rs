@@ -8,7 +8,8 @@ use std::time::Duration;
 use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use cluster::raft_status::RaftStatus;
-use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use machine_monitor::PodUsageHistory;
 use problem_ledger::LedgerReport;
@@ -244,29 +245,28 @@ impl ClusterWatcher {
     }
 
     async fn run_watches(self) {
-        let watches = async {
-            tokio::join!(
-                self.watch_kind::<NodeRow>(),
-                self.watch_kind::<PodRow>(),
-                self.watch_kind::<ServiceRow>(),
-                self.watch_kind::<EventRow>(),
-                self.watch_kind::<DeploymentRow>(),
-                self.watch_kind::<StatefulSetRow>(),
-                self.watch_kind::<DaemonSetRow>(),
-                self.watch_kind::<JobRow>(),
-                self.watch_kind::<CronJobRow>(),
-                self.watch_kind::<ClaimRow>(),
-                self.watch_kind::<EndpointSliceRow>(),
-                self.watch_kind::<VolumeRow>(),
-                self.watch_kind::<IngressRow>(),
-                self.watch_kind::<GatewayRow>(),
-                self.watch_kind::<HttpRouteRow>(),
-                self.render_changes(),
-            )
-        };
+        // Unlike `join!`, this polls only the watch that has an event.
+        let watches = FuturesUnordered::from_iter([
+            self.watch_kind::<NodeRow>().boxed(),
+            self.watch_kind::<PodRow>().boxed(),
+            self.watch_kind::<ServiceRow>().boxed(),
+            self.watch_kind::<EventRow>().boxed(),
+            self.watch_kind::<DeploymentRow>().boxed(),
+            self.watch_kind::<StatefulSetRow>().boxed(),
+            self.watch_kind::<DaemonSetRow>().boxed(),
+            self.watch_kind::<JobRow>().boxed(),
+            self.watch_kind::<CronJobRow>().boxed(),
+            self.watch_kind::<ClaimRow>().boxed(),
+            self.watch_kind::<EndpointSliceRow>().boxed(),
+            self.watch_kind::<VolumeRow>().boxed(),
+            self.watch_kind::<IngressRow>().boxed(),
+            self.watch_kind::<GatewayRow>().boxed(),
+            self.watch_kind::<HttpRouteRow>().boxed(),
+            self.render_changes().boxed(),
+        ]);
         let stop = || self.0.cluster_cache.send_modify(|cache| cache.stop_sync(Timestamp::now()));
         tokio::select! {
-            _ = watches => {}
+            () = watches.collect::<()>() => {}
             () = self.0.cluster_audience.wait_until_idle(stop) => {}
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use api_client::pod::is_pod_finished;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use resources::rules::quota::quota_usage;
 
 use crate::text::{MAX_LIST_ITEMS, sanitize_name, sanitize_optional_name};
 
@@ -47,11 +47,14 @@ pub struct RequestedResources {
 impl RequestedResources {
     pub(super) fn new(pod: &Pod) -> Self {
         let mut requested = Self::default();
-        for (key, quantity) in quota_usage("", "pods", &serde_json::to_value(pod).unwrap_or_default()) {
-            let amount = quantity.value().unsigned_abs();
-            match key.strip_prefix("requests.") {
-                Some("memory") => requested.memory_bytes = amount,
-                Some(name) if is_device(name) && amount > 0 && requested.devices.len() < MAX_LIST_ITEMS => {
+        if is_pod_finished(pod) {
+            return requested;
+        }
+        for (name, amount) in scheduler::pod_requests(pod) {
+            let amount = amount.unsigned_abs();
+            match name.as_str() {
+                "memory" => requested.memory_bytes = amount,
+                name if is_device(name) && amount > 0 && requested.devices.len() < MAX_LIST_ITEMS => {
                     requested.devices.push((sanitize_name(name), amount));
                 }
                 _ => {}
