@@ -7,12 +7,18 @@ use crate::object::{ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
+const GROUP: &str = "scheduling.k8s.io";
+const PLURAL: &str = "priorityclasses";
+
 pub(super) struct PodPriority;
 
 impl AdmissionPlugin for PodPriority {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
         let Some(pod) = request.created_object("", "pods") else { return Ok(()) };
-        let classes = storage.list_objects("scheduling.k8s.io", "priorityclasses", "");
+        let classes = match str_at(pod, "/spec/priorityClassName") {
+            "" => storage.list_objects_with_text(GROUP, PLURAL, "globalDefault"),
+            _ => storage.list_objects(GROUP, PLURAL, ""),
+        };
         set_pod_priority(&classes, pod).map_err(|denial| request.attributes().forbidden(&denial))
     }
 }
