@@ -135,6 +135,12 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     assert!(!is_raspberry_pi || idle_memory <= 100.0, "the idle system uses {idle_memory} MB");
     wait_for_network(&mut guest)?;
     enable_master(&mut guest)?;
+    if board == "rpi-2" {
+        let command = "kubectl get nodes -o jsonpath={..allocatable.memory} | numfmt --from=iec-i; echo";
+        let mebibytes = guest.run_successfully(command, MINUTE)?.trim().parse::<u32>()? >> 20;
+        print_measurement("rpi-2: allocatable memory, MiB", mebibytes.into());
+        assert!(mebibytes >= 760, "pods can request only {mebibytes} MiB");
+    }
     check_pod_with_loaded_image(&mut guest)?;
     let master_memory = used_memory(&mut guest)?;
     print_measurement(&format!("{board}: idle memory as a master, MB"), master_memory);
