@@ -95,7 +95,11 @@ def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
 
     The benchmark judges the anonymous memory of an idle node, the rates of the API, the time of a list and the time after the
     power cut. It fails if a median is worse than the previous release's median by more than that release's range.
-    The rows without the word "anonymous" include the mapped pages of the program, which Linux can reclaim."""
+    The rows without the word "anonymous" include the mapped pages of the program, which Linux can reclaim.
+
+    This version does more work for each pod than commit a33e4d3e. The leader always watches all pods for the list of problems,
+    and each pod gets default tolerations. Each object of a JSON response is searched for unset fields that Python clients need,
+    which takes about 3 µs. In a profile of creations, the watch takes about a tenth of the time."""
     previous = args.baseline or lab.run_command("hack/old-agent", "--release").strip()
     agents, client = {BRAMBLE: args.bin, PREVIOUS: previous}, load_generator("api-bench", args.client)
     results = Comparison(peer=PREVIOUS)

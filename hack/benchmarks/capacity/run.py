@@ -80,7 +80,8 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
     * Applications of one kind share the pages of their program, as containers of one image do. Fewer applications fit if each
       has another image, or if they use all their memory often.
     * The node is the only voter, so only a restart changes the term. The slowest API request shows how long the agent paused.
-    * The times are from emulation, not from a Pi."""
+    * The times are from emulation, not from a Pi.
+    * One slow request ends the search, so a busy or slow host can halve the result."""
     if os.geteuid() != 0 or not shutil.which("qemu-system-x86_64"):
         sys.exit("this benchmark needs root and QEMU: run hack/setup --image and hack/setup --qemu, and then use sudo")
     CACHE.mkdir(parents=True, exist_ok=True)
