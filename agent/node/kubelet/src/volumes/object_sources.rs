@@ -133,6 +133,8 @@ const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
 const MAX_TOKEN_AGE_UNSYNCED_CLOCK: Duration = Duration::from_secs(300);
 
 const MAX_CACHED_OBJECTS: usize = 256;
+/// The Secret of a CSI volume can be in another namespace than the pods that need the volume.
+const CSI_SECRET_KIND: &str = "CSI secret";
 /// The ConfigMap with the cluster's CA. When the CA is replaced, the key that signs tokens may be new as well.
 const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
@@ -185,8 +187,15 @@ impl ApiObjectSources {
     /// Removes the cached ConfigMaps and Secrets of a namespace, unless a pod of the node can need them.
     pub fn remove_unused_objects(&self, namespace: &str, pods_of_node: &[Arc<Pod>]) {
         if !pods_of_node.iter().any(|pod| pod.metadata.namespace.as_deref() == Some(namespace)) {
-            self.cached_data.lock().retain(|(_, cached_namespace, _), _| cached_namespace != namespace);
+            let mut cache = self.cached_data.lock();
+            cache.retain(|(kind, owner, _), _| *kind == CSI_SECRET_KIND || owner != namespace);
         }
+    }
+
+    async fn fetch_secret(&self, namespace: &str, name: &str) -> Result<Option<ObjectData>, ApiError> {
+        let secret = ResourceApi::<Secret>::namespaced(self.client.clone(), namespace).get_opt(name).await?;
+        Ok(secret
+            .map(|secret| secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect()))
     }
 
     /// Renews all tokens at the next check, and keeps them until then.
@@ -282,7 +291,7 @@ async fn forward_changes(
 #[async_trait::async_trait]
 impl csi::VolumeSources for ApiObjectSources {
     async fn read_secret(&self, namespace: &str, name: &str) -> Result<ObjectData, csi::SourceError> {
-        Ok(self.get_secret(namespace, name).await?)
+        Ok(self.cache_or_reuse(CSI_SECRET_KIND, namespace, name, self.fetch_secret(namespace, name).await)?)
     }
 
     async fn issue_token(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<String, csi::SourceError> {
@@ -341,12 +350,7 @@ impl ObjectSources for ApiObjectSources {
     }
 
     async fn get_secret(&self, namespace: &str, name: &str) -> Result<ObjectData, ObjectReadError> {
-        let api: ResourceApi<Secret> = ResourceApi::namespaced(self.client.clone(), namespace);
-        let response = api.get_opt(name).await.map(|object| {
-            object
-                .map(|secret| secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect())
-        });
-        self.cache_or_reuse("secret", namespace, name, response)
+        self.cache_or_reuse("secret", namespace, name, self.fetch_secret(namespace, name).await)
     }
 
     async fn get_claimed_volume(
@@ -463,10 +467,14 @@ mod tests {
             let pod = json!({"metadata": {"uid": uid, "namespace": namespace}});
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         });
+        sources.cache_or_reuse(CSI_SECRET_KIND, "b", "s", Ok(Some(ObjectData::default()))).unwrap();
         sources.remove_unused_objects("a", &pods[1..]);
         sources.remove_unused_objects("b", &pods[1..2]);
-        let namespaces: Vec<String> = sources.cached_data.lock().keys().map(|key| key.1.clone()).collect();
-        assert_eq!(namespaces, ["a"]);
+        let keys = [("secret", "a"), ("secret", "b"), (CSI_SECRET_KIND, "b")];
+        let cache = sources.cached_data.lock();
+        let is_cached =
+            keys.map(|(kind, namespace)| cache.contains_key(&(kind, namespace.into(), "s".into())));
+        assert_eq!(is_cached, [true, false, true]);
     }
 
     #[test]
