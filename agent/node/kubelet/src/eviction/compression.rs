@@ -23,6 +23,7 @@ pub(super) struct CompressionManager {
     /// The limit of all pods that follows from the reserved memory, in bytes.
     fixed_limit: Option<u64>,
     has_failed_to_limit: bool,
+    is_above_fixed_limit: bool,
 }
 
 impl CompressionManager {
@@ -33,6 +34,7 @@ impl CompressionManager {
             start: Instant::now(),
             fixed_limit: None,
             has_failed_to_limit: false,
+            is_above_fixed_limit: false,
         }
     }
 
@@ -76,6 +78,10 @@ impl CompressionManager {
             && let Err(error) = result
         {
             tracing::warn!(%error, "cannot limit the growth of pods, so a leak can stall the node");
+        }
+        let is_above_fixed_limit = used.is_some_and(|used| used > fixed_limit);
+        if !std::mem::replace(&mut self.is_above_fixed_limit, is_above_fixed_limit) && is_above_fixed_limit {
+            tracing::warn!("cannot enforce reserved.memory until the running pods use less memory");
         }
         memory.available = available.min(fixed_limit.saturating_sub(used.unwrap_or(0)));
         Some(MemoryLevel {
