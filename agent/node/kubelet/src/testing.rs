@@ -32,6 +32,8 @@ pub struct FakeRuntimeState {
     pub images: Vec<Image>,
     /// How much memory the containers of each pod use while they run, in bytes by UID.
     pub memory_by_pod: BTreeMap<String, u64>,
+    /// Whether a pod keeps its memory after its containers have ended.
+    pub frees_memory_late: bool,
     /// The number of processes and threads of each pod, by UID.
     pub pids_by_pod: BTreeMap<String, u64>,
     /// The statistics of every cgroup.
@@ -84,7 +86,7 @@ impl FakeRuntime {
         let is_running = state.containers.values().any(|container| {
             container.exit.is_none() && container.labels[crate::container::spec::label::POD_UID_LABEL] == uid
         });
-        if is_running { state.memory_by_pod.get(uid).copied().unwrap_or(0) } else { 0 }
+        state.memory_by_pod.get(uid).copied().filter(|_| is_running || state.frees_memory_late).unwrap_or(0)
     }
 
     /// Waits until a command has been killed because its client disconnected. Returns the command.

@@ -111,6 +111,22 @@ async fn best_effort_pod_is_evicted_when_memory_runs_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn next_eviction_waits_for_the_memory_of_the_victim() {
+    let harness = start_two_pods().await;
+    harness.runtime.lock_state().frees_memory_late = true;
+    harness.runtime.lock_state().memory_by_pod =
+        [("u1", 450 * MIB), ("u2", 300 * MIB)].map(|(uid, bytes)| (uid.to_owned(), bytes)).into();
+    simulate_resource(&harness, &EvictionSettings::default(), EvictionSignal::MemoryAvailable, |runtime| {
+        170 + (runtime.used_memory("u1") + runtime.used_memory("u2")) / MIB
+    });
+    harness.api.wait_until(POD_PATH, "failed", |pod| pod["status"]["phase"] == "Failed").await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    harness.runtime.lock_state().frees_memory_late = false;
+    wait_for_node_condition(&harness, "MemoryPressure", "False").await;
+    assert_eq!(harness.api.get(OTHER_POD_PATH).unwrap()["status"]["phase"], "Running");
+}
+
+#[tokio::test(start_paused = true)]
 async fn soft_threshold_stops_pod_gracefully() {
     let harness = KubeletHarness::new();
     harness.create_pod(single_container_spec("stubborn"));
