@@ -125,6 +125,10 @@ fn check_shell_of_card(guest: &mut Guest) -> Result<()> {
 fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) -> Result<()> {
     let is_raspberry_pi = machine == MachineType::RaspberryPi;
     let mut guest = Guest::new(name, board, machine, GuestNetwork::UserMode)?;
+    if board == "rpi-2" {
+        // QEMU runs no firmware that reads `gpu_mem=32`, and would give 64 MiB to the GPU.
+        guest.add_qemu_arguments(&["-global", "bcm2835-fb.vcram-size=0x2000000"]);
+    }
     guest.power_on()?;
     println!("a shell after {:?}", guest.wait_for_shell()?);
     check_system_is_healthy(&mut guest)?;
