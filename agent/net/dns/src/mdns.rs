@@ -15,8 +15,9 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, NULL};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::BinEncodable;
 use machine_monitor::scale_problem_delay;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::UdpSocket;
@@ -43,6 +44,8 @@ const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(5);
 const TAKEN_NAME_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_MDNS_PACKET_LEN: usize = 9000;
 const MAX_DISCOVERED_NODES: usize = 256;
+/// The type bitmap of an NSEC record for a name with only IPv4 addresses (RFC 4034, section 4.1.2).
+const ONLY_TYPE_A: [u8; 3] = [0, 1, 0x40];
 
 /// Is called with the first complete result, and after each change.
 type ReportTakenHosts<'a> = dyn Fn(&TakenHosts) + Sync + 'a;
@@ -203,13 +206,14 @@ pub(crate) fn build_mdns_response(
     let name = Name::from_ascii(CLUSTER_HOSTNAME).ok()?;
     let is_matching_question = |q: &&Query| {
         q.name() == &name
-            && matches!(q.query_type(), RecordType::A | RecordType::ANY)
+            && matches!(q.query_type(), RecordType::A | RecordType::AAAA | RecordType::ANY)
             && matches!(q.query_class(), DNSClass::IN | DNSClass::ANY)
     };
-    build_response(query, query.queries.iter().find(is_matching_question)?, sender, answer)
+    let questions = query.queries.iter().filter(is_matching_question);
+    build_response(query, questions.min_by_key(|q| q.query_type() == RecordType::AAAA)?, sender, answer)
 }
 
-/// Answers one question of a query. The response to a question for another type than an IPv4 address has no records.
+/// Answers one question of a query. A resolver without multicast support gets no records if it asks for another type than A.
 fn build_response(
     query: &Message,
     question: &Query,
@@ -224,18 +228,32 @@ fn build_response(
     if query.answers.iter().any(is_own_record) {
         return None;
     }
-    let is_legacy_resolver = sender.port() != MDNS_GROUP.port();
+    if sender.port() == MDNS_GROUP.port() {
+        let destination = if question.mdns_unicast_response() { sender } else { MDNS_GROUP.into() };
+        return Some((build_announcement(name, answer, MDNS_TTL), destination));
+    }
     let mut message = new_response();
-    if is_legacy_resolver {
-        message.metadata.id = query.metadata.id;
-        message.add_query(question.clone());
-    }
-    let ttl = if is_legacy_resolver { LEGACY_RESOLVER_TTL } else { MDNS_TTL };
+    message.metadata.id = query.metadata.id;
+    message.add_query(question.clone());
     if matches!(question.query_type(), RecordType::A | RecordType::ANY) {
-        message.add_answer(address_record(name, answer, ttl));
+        message.add_answer(address_record(name, answer, LEGACY_RESOLVER_TTL));
     }
-    let is_unicast = is_legacy_resolver || question.mdns_unicast_response();
-    Some((message, if is_unicast { sender } else { MDNS_GROUP.into() }))
+    Some((message, sender))
+}
+
+/// The NSEC record keeps clients from waiting for an IPv6 address (RFC 6762, section 6.1).
+fn build_announcement(name: &Name, address: Ipv4Addr, ttl: u32) -> Message {
+    let mut message = new_response();
+    message.add_answer(address_record(name, address, ttl));
+    if let Ok(next_name) = name.to_bytes() {
+        let rdata = NULL::with([&next_name[..], &ONLY_TYPE_A].concat());
+        message.add_answer(Record::from_rdata(
+            name.clone(),
+            ttl,
+            RData::Unknown { code: RecordType::NSEC, rdata },
+        ));
+    }
+    message
 }
 
 fn new_response() -> Message {
@@ -288,7 +306,7 @@ mod tests {
         assert_eq!(message.answers[0].ttl, LEGACY_RESOLVER_TTL);
         for packet in [
             build_query("other.local.", RecordType::A, None),
-            build_query(CLUSTER_HOSTNAME, RecordType::AAAA, None),
+            build_query(CLUSTER_HOSTNAME, RecordType::TXT, None),
             build_query(CLUSTER_HOSTNAME, RecordType::A, Some((OWN_ADDRESS, 100))),
             message,
         ] {
@@ -306,6 +324,16 @@ mod tests {
                 )
                 .is_some()
             );
+        }
+    }
+
+    #[test]
+    fn clients_learn_that_the_cluster_hostname_has_no_ipv6_address() {
+        let query = build_query(CLUSTER_HOSTNAME, RecordType::AAAA, None);
+        for (port, expected) in [(5353, &[RecordType::A, RecordType::NSEC][..]), (40_000, &[])] {
+            let (message, _) =
+                build_mdns_response(&query, ([192, 168, 1, 5], port).into(), OWN_ADDRESS).unwrap();
+            assert_eq!(Vec::from_iter(message.answers.iter().map(Record::record_type)), expected);
         }
     }
 

@@ -8,19 +8,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, NULL};
+use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_proto::serialize::binary::BinEncodable;
 use ipnet::IpNet;
 use tokio::time::Instant;
 
-use super::{MDNS_GROUP, MDNS_TTL, MIN_MULTICAST_INTERVAL, address_record, build_response, new_response};
+use super::{
+    MDNS_GROUP, MDNS_TTL, MIN_MULTICAST_INTERVAL, address_record, build_announcement, build_response,
+};
 
 const PROBE_COUNT: u8 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const ANNOUNCEMENT_COUNT: u8 = 2;
-/// The type bitmap of an NSEC record for a name with only IPv4 addresses (RFC 4034, section 4.1.2).
-const ONLY_TYPE_A: [u8; 3] = [0, 1, 0x40];
 
 /// What a node answers, and how it recognizes the answers of its own cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,10 +182,7 @@ impl SiteNameResponder {
                     let allowed_time = claim.last_multicast_at + MIN_MULTICAST_INTERVAL;
                     claim.next_message_at.get_or_insert(response_time.max(allowed_time));
                 }
-                Some(_) if sender.port() == MDNS_GROUP.port() => {
-                    self.outbox.push((build_announcement(name, self.plan.answer, MDNS_TTL), sender));
-                }
-                Some(legacy_response) => self.outbox.push(legacy_response),
+                Some(unicast_response) => self.outbox.push(unicast_response),
             }
         }
     }
@@ -248,21 +244,6 @@ impl SiteNameResponder {
 fn build_query(name: &Name, kind: RecordType) -> Message {
     let mut message = Message::new(0, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(name.clone(), kind));
-    message
-}
-
-/// The NSEC record keeps clients from waiting for an IPv6 address (RFC 6762, section 6.1).
-fn build_announcement(name: &Name, address: Ipv4Addr, ttl: u32) -> Message {
-    let mut message = new_response();
-    message.add_answer(address_record(name, address, ttl));
-    if let Ok(next_name) = name.to_bytes() {
-        let rdata = NULL::with([&next_name[..], &ONLY_TYPE_A].concat());
-        message.add_answer(Record::from_rdata(
-            name.clone(),
-            ttl,
-            RData::Unknown { code: RecordType::NSEC, rdata },
-        ));
-    }
     message
 }
 
