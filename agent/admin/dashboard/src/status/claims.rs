@@ -49,7 +49,7 @@ pub(crate) struct CopiedData {
     pub(crate) backed_up_volumes: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     test_restore_age_seconds: Option<i64>,
-    unknown_volumes: usize,
+    pub(crate) unknown_volumes: usize,
     #[serde(skip)]
     has_missing_copy: bool,
     /// False until the API has listed the volumes.

@@ -181,7 +181,9 @@ async fn tile_is_green_only_while_all_copies_are_known_to_work() {
     let tile = |style: &str, copied: u8| format!("{style}\">\n<dt>Volumes with a copy</dt><dd>{copied}<");
     let mut stream = dashboard.open_event_stream().await;
     dashboard.put_usage_report("pi-100", report(json!({"Copy": {"epoch": 1, "age_seconds": 5}}), None));
-    stream.wait_for_section("headline", &tile("busy", 0)).await;
+    stream
+        .wait_for_section("headline", "busy\">\n<dt>Volumes with a copy</dt><dd class=\"name\">unknown<")
+        .await;
     dashboard.put_usage_report("pi-102", report(directory.clone(), None));
     assert_contains(&stream.wait_for_section("headline", &tile("good", 1)).await, &["2 KiB of 2 KiB"]);
     dashboard.put_usage_report("pi-102", report(directory, Some("no space left")));
