@@ -132,16 +132,20 @@ fn check_access(card: &File, is_interactive: bool) -> Result<()> {
     // An image of another system has no settings.
     let Ok(settings) = card_settings::read_effective_settings(card) else { return Ok(()) };
     let Some(warning) = ssh_keys::describe_missing_access(&settings) else { return Ok(()) };
-    let (files, ssh_keys) = match ssh_keys::invoking_user_home().filter(|_| is_interactive) {
+    let (files, ssh_keys) = match ssh_keys::invoking_user_home() {
         Some(home) => ssh_keys::find_own_keys(&home),
         None => Default::default(),
     };
-    if !files.is_empty() && ask_yes_or_no(&format!("Allow SSH logins as root with {}?", files.join(" and ")))?
+    if is_interactive
+        && !files.is_empty()
+        && ask_yes_or_no(&format!("Allow SSH logins as root with {}?", files.join(" and ")))?
     {
         let settings = CardSettings { ssh_keys, ..CardSettings::default() };
         return settings.write_to_card(card).context("adding the SSH keys to the card");
     }
-    eprintln!("warning: {warning}");
+    let advice =
+        files.first().map_or("ssh-keygen creates a key".into(), |file| format!("Your key is {file}"));
+    eprintln!("warning: {warning} {advice}.");
     Ok(())
 }
 
@@ -274,7 +278,8 @@ fn ask_for_disk(devices: &[DiskInfo], force: bool) -> Result<String> {
     if devices.iter().all(|device| device.refusal_reason(force).is_some()) {
         bail!("put a card in, or unmount the one that is in, and try again");
     }
-    read_answer("Which one? Type its name: ")?.context("nothing was chosen, nothing was written")
+    read_answer("Which one? Type its name: ", "give the card's name and `--confirm NAME`")?
+        .context("nothing was chosen, nothing was written")
 }
 
 /// Asks the user to type the name of an existing target before it is overwritten. Pressing only Enter
@@ -285,7 +290,8 @@ fn confirm_overwrite(target: &FlashTarget, confirmed_name: Option<&str>) -> Resu
         Some(name) => Some(name.to_owned()),
         None => {
             println!("All data on {content} will be lost.");
-            read_answer(&format!("Type {} to write it: ", target.name))?
+            let name = &target.name;
+            read_answer(&format!("Type {name} to write it: "), &format!("add `--confirm {name}`"))?
         }
     };
     if answer.as_deref() != Some(&target.name) {
@@ -295,9 +301,9 @@ fn confirm_overwrite(target: &FlashTarget, confirmed_name: Option<&str>) -> Resu
 }
 
 /// Reads a line from the terminal. Returns `None` if it is empty.
-fn read_answer(question: &str) -> Result<Option<String>> {
+fn read_answer(question: &str, remedy_without_terminal: &str) -> Result<Option<String>> {
     if !io::stdin().is_terminal() {
-        bail!("there is no terminal to ask on; give the card's name and `--confirm NAME`");
+        bail!("there is no terminal to ask on; {remedy_without_terminal}");
     }
     print!("{question}");
     io::stdout().flush()?;

@@ -491,7 +491,7 @@ impl NodeAgent {
         let mut join_client =
             JoinClient::connect(SocketAddr::new(options.master, self.config.api_port)).await?;
         join_client.verify_server(&token).await?;
-        progress.report(format!("The Kubernetes master at {} knows our secret", options.master));
+        progress.report(format!("Verified the Kubernetes master at {}", options.master));
         let (address, fixed_address) =
             node_address::address_for_join(&self.config, options.address, join_client.local_address).await?;
         let key = pki::generate_private_key()?;

@@ -64,7 +64,7 @@ pub(super) fn describe_missing_access(settings: &NodeSettings) -> Option<String>
     settings.ssh_keys.is_empty().then(|| {
         format!(
             "this card has no SSH key, {consequence}. Add a key under [ssh] in bramble.toml on the card, or write \
-             the card again with --ssh-key FILE. ssh-keygen creates a key."
+             the card again with --ssh-key FILE."
         )
     })
 }

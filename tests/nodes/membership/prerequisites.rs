@@ -133,6 +133,6 @@ fn join_with_printed_token(cluster: &TestCluster) {
     cluster.release_port("2", &server);
     assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     let output = cluster.run(2, line);
-    assert!(output.contains("knows our secret"), "{output}");
+    assert!(output.contains("Verified the Kubernetes master"), "{output}");
     cluster.wait_for_ready_nodes(1, 2);
 }

@@ -206,7 +206,7 @@ impl VolumeCommand<'_> {
         self.follow_transfer(&owner, &data.node).await.context("the recovery is not complete")?;
         self.progress.report(format!(
             "The data waits on {} for the claim {claim}. Install the application again, or create the claim. \
-             If the name is wrong, correct the claimRef with `kubectl edit pv {}`",
+             To give the data to another claim instead, change spec.claimRef with `kubectl edit pv {}`",
             data.node, owner.volume.name
         ));
         Ok(())

@@ -294,7 +294,10 @@ fn format_list(list: &VolumeList) -> Vec<String> {
         lines.extend(deleted::format_table(&list.deleted));
     }
     if !list.other_data.is_empty() {
-        lines.extend(["", "Other data, which stays until you delete it on its node:"].map(str::to_owned));
+        lines.extend(
+            ["", "Other data, which stays until you delete it with `rm -r PATH` on its node:"]
+                .map(str::to_owned),
+        );
         lines.extend(align_columns(list.other_data.iter().map(|data| {
             let claim = match (&data.claim, &data.former_claim) {
                 (Some(claim), _) => claim.to_string(),
