@@ -67,6 +67,7 @@ impl<'a> ReaderTerminal<'a> {
 fn application_of_the_tutorial_survives_a_pulled_plug() {
     let [
         create,
+        join,
         connect,
         deploy,
         add_https,
@@ -85,7 +86,9 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
     };
     let cluster = &TestCluster::start("tutorial", "--nodes 3 --no-enable --subnet 192.168.1.0/24");
     let mut terminal = ReaderTerminal::new(cluster);
-    terminal.run(create);
+    let output = terminal.run(create);
+    let command = output.lines().find_map(|line| line.strip_prefix("On the other nodes: ")).expect(&output);
+    terminal.run(&join.replace("kube-config enable-worker ADDRESS --token TOKEN", command));
     cluster.wait_for_three_voters(1);
     terminal.run(connect);
 
@@ -125,6 +128,14 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
 
     cluster.run_node_actions(volume_node, "--start");
     cluster.wait_for_healthy_agent(volume_node);
+    let volumes = terminal.wait_for_output(list_volumes, "may have changes");
+    let row = volumes.lines().find(|line| line.contains("may have changes")).expect(&volumes);
+    let path = row.split_whitespace().find(|word| word.starts_with('/')).expect(row);
+    cluster.run(volume_node, &format!("rm -r {path}"));
+    cluster.wait_for_success(
+        1,
+        "volumes=$(kube-config volume ls) && ! echo \"$volumes\" | grep 'may have changes'",
+    );
     terminal.run(automate);
     terminal.wait_for_output(read_list, LIST_ENTRY);
 }
