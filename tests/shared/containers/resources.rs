@@ -130,6 +130,13 @@ fn check_memory_limit_of_all_pods(cluster: &TestCluster, pod_uid: &str) {
         let text = cluster.run(1, &format!("cat {root}/kubepods/{file}"));
         text.trim().parse::<u64>().ok().filter(|limit| *limit < capacity)
     });
+    // On a machine with zram, pods have a swap allowance, and their limit follows the available memory.
+    let swap_limit = cluster.try_run(1, &format!("cat {root}/kubepods/memory.swap.max")).stdout;
+    if swap_limit.trim().parse::<u64>().is_ok_and(|bytes| bytes > 0) {
+        let reserved = (96 * MIB + capacity / 32).min(512 * MIB);
+        assert!(limit <= capacity - reserved, "limit {limit}, capacity {capacity}, reserved {reserved}");
+        return;
+    }
     let reserved = (128 * MIB + capacity / 16).min(512 * MIB).min(capacity / 2);
     // The kernel rounds down to pages. The agent also subtracts the huge pages that the machine had at its start,
     // and other tests temporarily add some of 2 MiB.

@@ -324,6 +324,8 @@ mod as_root {
             assert_eq!(files.prepare_directory().unwrap(), None);
             let restored = File::open(files.path_next_to_copy("restored")).unwrap();
             assert_eq!(restored.metadata().unwrap().ino(), prebuilt_inode);
+            // The first mount sets the limit, which is too late to add a symbolic link to the project.
+            quota::limit_directory(&files.path_next_to_copy("restored"), 1 << 20).unwrap();
             quota::read_quota(&restored).unwrap().used_inodes
         };
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(count_files));
