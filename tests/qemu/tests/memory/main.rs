@@ -8,6 +8,8 @@ use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
 #[ignore = "slow: hack/test --full"]
 fn x86_card_compresses_idle_pods_and_evicts_a_leak() -> Result<()> {
     let mut guest = Guest::new("x86-memory", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+    // With 1 GB, a development build is too large to lock its code, and would stall where a release does not.
+    guest.add_qemu_arguments(&["-m", "2048"]);
     guest.power_on()?;
     guest.wait_for_shell()?;
     wait_for_network(&mut guest)?;
@@ -15,6 +17,7 @@ fn x86_card_compresses_idle_pods_and_evicts_a_leak() -> Result<()> {
     load_hello_image(&mut guest)?;
     guest.write_file("/root/steps.sh", include_str!("steps.sh"))?;
     for step in [
+        "occupy_extra_memory",
         "check_protection",
         "start_pods",
         "check_idle_pods_exceed_the_memory",

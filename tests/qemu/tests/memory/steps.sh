@@ -47,11 +47,19 @@ allocate() {
   done
 }
 
+# Leaves as much memory as a release has on a board with 1 GB.
+occupy_extra_memory() {
+  mkdir /run/ballast
+  mount -t ramfs ramfs /run/ballast
+  head -c 880M /dev/zero >/run/ballast/file
+}
+
 check_protection() {
   grep -F '[zstd]' /sys/block/zram0/comp_algorithm
   grep -vx 0 /sys/fs/cgroup/system.slice/memory.min
   grep -vx 0 /sys/fs/cgroup/system.slice/bramble.service/memory.min
   wait_for_swap_limit "$ALLOWANCE"
+  grep 'VmLck:.*[1-9]' "/proc/$(systemctl show -P MainPID bramble)/status"
 }
 
 start_pods() {
