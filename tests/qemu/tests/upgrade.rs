@@ -354,7 +354,11 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     let open_window = format!("{SHOW_WINDOW} \"$(date '+%a %H:%M')\" --index {index_url}");
     let output = master.run_successfully(&open_window, MINUTE)?;
     assert!(output.contains("Asia/Tokyo") && output.contains("open now"), "{output}");
-    master.wait_for_output("kube-config info; true", "is held back. No time server", 3 * MINUTE)?;
+    master.wait_for_json("kube-config info --json; true", 3 * MINUTE, |info| {
+        info["clusterProblems"]["problems"].as_array().into_iter().flatten().any(|problem| {
+            problem["key"]["reason"] == "UpdateHeldBack" && problem.to_string().contains("No time server")
+        })
+    })?;
 
     master.run_successfully("kube-config auto-backup enable --at $(date -d 70sec +%R)", MINUTE)?;
     master.wait_for_json("kube-config auto-backup --json", 5 * MINUTE, |status| {
