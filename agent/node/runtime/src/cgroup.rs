@@ -280,12 +280,11 @@ impl CgroupHierarchy {
         settings
     }
 
-    /// Whether the kernel can limit the huge pages of a cgroup.
-    pub(crate) fn has_hugetlb_controller(&self) -> bool {
+    pub(crate) fn has_controller(&self, controller: &str) -> bool {
         match self {
             Self::V2(root) => fs::read_to_string(root.join("cgroup.controllers"))
-                .is_ok_and(|text| text.split_whitespace().any(|name| name == "hugetlb")),
-            Self::V1(_) => self.controller_dir("hugetlb", "").is_some(),
+                .is_ok_and(|text| text.split_whitespace().any(|name| name == controller)),
+            Self::V1(_) => self.controller_dir(controller, "").is_some(),
         }
     }
 

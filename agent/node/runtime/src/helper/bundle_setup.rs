@@ -171,8 +171,9 @@ pub(crate) fn create_oci_config(
     }
     let context = SpecContext {
         cgroup_v2: hierarchy.is_v2(),
+        has_memory_controller: hierarchy.has_controller("memory"),
         visible_v1_cgroups,
-        huge_page_sizes: if hierarchy.has_hugetlb_controller() { huge_page_sizes() } else { Vec::new() },
+        huge_page_sizes: if hierarchy.has_controller("hugetlb") { huge_page_sizes() } else { Vec::new() },
         allow_mknod,
         allowed_devices: allowed_devices(&job.spec.mounts, assigned_devices),
         own_devices,

@@ -111,6 +111,7 @@ pub(crate) const DEFAULT_ALLOWED_DEVICES: &[AllowedDevice] = &[
 #[derive(Clone, Debug)]
 pub(crate) struct SpecContext {
     pub(crate) cgroup_v2: bool,
+    pub(crate) has_memory_controller: bool,
     /// On cgroup v1, the controllers that the container sees, with the directory of its cgroup in each.
     pub(crate) visible_v1_cgroups: Vec<(&'static str, PathBuf)>,
     /// The sizes of huge pages in bytes whose use the kernel can limit.
@@ -406,7 +407,7 @@ fn oci_resources(spec: &ContainerSpec, context: &SpecContext) -> Value {
             unified.insert(file.to_owned(), json!(value));
         }
     }
-    if context.cgroup_v2 {
+    if context.cgroup_v2 && context.has_memory_controller {
         let (file, value) = cgroup::V2_OOM_GROUP_SETTING;
         unified.insert(file.to_owned(), json!(value));
     }

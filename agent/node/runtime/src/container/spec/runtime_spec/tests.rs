@@ -25,6 +25,7 @@ fn container_spec() -> ContainerSpec {
 fn spec_context(cgroup_v2: bool) -> SpecContext {
     SpecContext {
         cgroup_v2,
+        has_memory_controller: true,
         visible_v1_cgroups: vec![("memory", "/sys/fs/cgroup/memory/bramble/p/c".into())],
         huge_page_sizes: vec![],
         allow_mknod: true,
