@@ -81,7 +81,7 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
       has another image, or if they use all their memory often.
     * The node is the only voter, so only a restart changes the term. The slowest API request shows how long the agent paused.
     * The times are from emulation, not from a Pi.
-    * The card of a Pi 2 has more allocatable memory than this card: `hack/test --full pi2` prints 763 MiB in QEMU.
+    * The card of a Pi 2 has more allocatable memory than this card: 763 MiB with `hack/image rpi-2 --quick`, in QEMU.
     * One slow request ends the search, so a busy or slow host can halve the result."""
     if os.geteuid() != 0 or not shutil.which("qemu-system-x86_64"):
         sys.exit("this benchmark needs root and QEMU: run hack/setup --image and hack/setup --qemu, and then use sudo")

@@ -81,8 +81,8 @@ def measure_ageing(args: argparse.Namespace) -> tuple[str, list[str]]:
 
     The heap fragments while new events replace the first events. With their lifetime of an hour, that would outlast the run, so
     the load deletes 15 of 16 events after ten minutes. The other events expire, so growth is measured from minute 70.
-    With all events kept for their hour, the leader of commit 9218884f had a heap of 53 MiB after two hours, which still grew by
-    2.4 MiB for 1,000 Jobs. Its allocated blocks varied by only 1 MiB in the second hour. No longer run has been made.
+    With all events kept for their hour (commit 9218884f), the leader has a heap of 53 MiB after two hours, which still grows by
+    2.4 MiB for 1,000 Jobs. Its allocated blocks vary by only 1 MiB in the second hour. Its growth after that is unknown.
     Growth is the median slope between all pairs of samples that have the same leader. A row shows the node that grew most.
     The limits are the resolution of the run: two hours cannot detect a leak of less than 1 KiB for each Job.
     A longer run has lower limits. Rows without a limit count what a cluster
