@@ -10,6 +10,7 @@ pub(crate) mod service_connections;
 pub(crate) mod stats;
 mod zram;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -280,12 +281,15 @@ impl CgroupHierarchy {
         settings
     }
 
-    pub(crate) fn has_controller(&self, controller: &str) -> bool {
-        match self {
-            Self::V2(root) => fs::read_to_string(root.join("cgroup.controllers"))
-                .is_ok_and(|text| text.split_whitespace().any(|name| name == controller)),
-            Self::V1(_) => self.controller_dir(controller, "").is_some(),
-        }
+    /// With version 1, the list also has the other options of the mounts.
+    pub(crate) fn list_controllers(&self) -> io::Result<BTreeSet<String>> {
+        Ok(match self {
+            Self::V1(mounts) => mounts.iter().flat_map(|(options, _)| options.clone()).collect(),
+            Self::V2(root) => {
+                let text = fs::read_to_string(root.join("cgroup.controllers"))?;
+                text.split_whitespace().map(str::to_owned).collect()
+            }
+        })
     }
 
     /// Kills all processes in a cgroup and below it, and waits until they have ended.
@@ -403,21 +407,13 @@ pub fn run_preflight_checks(cgroup_root: &str) -> Result<(), RuntimeError> {
         ));
     }
     let hierarchy = CgroupHierarchy::detect().map_err(|e| node_error(format!("{MOUNTINFO_PATH}: {e}")))?;
-    let (required_controllers, available_controllers): (_, Vec<String>) = match &hierarchy {
-        CgroupHierarchy::V1(mounts) => {
-            (REQUIRED_V1_CONTROLLERS, mounts.iter().flat_map(|(options, _)| options.clone()).collect())
-        }
-        CgroupHierarchy::V2(root) => {
-            let text = fs::read_to_string(root.join("cgroup.controllers"))
-                .map_err(|e| node_error(format!("{}: {e}; is cgroup2 mounted?", root.display())))?;
-            (REQUIRED_V2_CONTROLLERS, text.split_whitespace().map(str::to_owned).collect())
-        }
-    };
-    let missing_controllers: Vec<&str> = required_controllers
-        .iter()
-        .copied()
-        .filter(|n| !available_controllers.iter().any(|h| h == n))
-        .collect();
+    let controllers = hierarchy
+        .list_controllers()
+        .map_err(|e| node_error(format!("read cgroup.controllers: {e}; is cgroup2 mounted?")))?;
+    let required_controllers =
+        if hierarchy.is_v2() { REQUIRED_V2_CONTROLLERS } else { REQUIRED_V1_CONTROLLERS };
+    let missing_controllers: Vec<&str> =
+        required_controllers.iter().copied().filter(|name| !controllers.contains(*name)).collect();
     if !missing_controllers.is_empty() {
         let cmdline = fs::read_to_string("/proc/cmdline").unwrap_or_default();
         return Err(node_error(missing_controllers_message(&missing_controllers, &cmdline)));

@@ -169,11 +169,12 @@ pub(crate) fn create_oci_config(
     for (_, directory) in visible_v1_cgroups.iter().filter(|_| spec.privileged) {
         fs::create_dir_all(directory).map_err(failed_step(format!("create {}", directory.display())))?;
     }
+    let controllers = hierarchy.list_controllers().map_err(failed_step("list the cgroup controllers"))?;
     let context = SpecContext {
         cgroup_v2: hierarchy.is_v2(),
-        has_memory_controller: hierarchy.has_controller("memory"),
+        has_memory_controller: controllers.contains("memory"),
         visible_v1_cgroups,
-        huge_page_sizes: if hierarchy.has_controller("hugetlb") { huge_page_sizes() } else { Vec::new() },
+        huge_page_sizes: if controllers.contains("hugetlb") { huge_page_sizes() } else { Vec::new() },
         allow_mknod,
         allowed_devices: allowed_devices(&job.spec.mounts, assigned_devices),
         own_devices,
