@@ -98,6 +98,10 @@ pub(crate) struct ClusterSummary {
     pub(crate) pods_running: usize,
     /// Pods that have neither succeeded nor failed.
     pub(crate) pods: usize,
+    #[serde(skip)]
+    pub(crate) are_nodes_known: bool,
+    #[serde(skip)]
+    pub(crate) are_pods_known: bool,
     pub(crate) leader: Option<String>,
     pub(crate) copies: CopiedData,
     /// Set while the shown data may be outdated.
@@ -226,6 +230,8 @@ impl DashboardStatus {
                 nodes: cache.nodes.len(),
                 pods_running: all_pods.iter().filter(|pod| pod.is_running()).count(),
                 pods: active_pods_per_node.values().sum(),
+                are_nodes_known: cache.nodes.was_listed(),
+                are_pods_known: cache.pods.was_listed(),
                 leader: raft.leader.clone(),
                 copies: CopiedData::new(cache, machines, list.restore_proved_at),
                 disk_error: raft.disk_error.clone(),

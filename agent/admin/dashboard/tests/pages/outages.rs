@@ -44,6 +44,9 @@ async fn page_reports_an_unavailable_api_within_seconds() {
     let page = dashboard.get_text("/").await;
     assert!(start.elapsed() <= Duration::from_secs(2));
     assert!(page.contains("has no data about the cluster yet"), "{page}");
+    for tile in ["Nodes ready", "Pods running"] {
+        assert!(page.contains(&format!("<dt>{tile}</dt><dd class=\"name\">unknown")), "{page}");
+    }
     assert!(page.contains("/nodes/pi-101"), "the voter that is off is missing:\n{page}");
 }
 
