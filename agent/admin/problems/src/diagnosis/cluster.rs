@@ -21,7 +21,7 @@ pub fn diagnose_voters(voter_count: usize, silent_voters: &[&str]) -> Option<Dia
         return None;
     }
     let explanation = format!(
-        "The cluster would not survive the failure of another node: it needs {majority} voters, and {running_count} are running."
+        "The cluster would not survive the failure of another node. It needs {majority} of its {voter_count} voters, and has none to spare."
     );
     let remedy = silent_voters.iter().fold(Remedy::new(), |remedy, name| {
         remedy.physical(format!("Bring {name} back"), PhysicalTask::PowerOn).on_node(name)
