@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use agent_socket::{
-    AGENT_SOCKET, AgentCommand, AgentInfo, ServiceListener, ServiceQuery, call_agent, request_agent_info,
+    AGENT_SOCKET, AgentCommand, AgentInfo, ServiceListener, ServiceQuery, VolumeList, VolumeQuery,
+    call_agent, request_agent_info,
 };
 
 use crate::cluster::TestCluster;
@@ -58,6 +59,24 @@ impl TestCluster {
         self.wait_for_agent(node, &format!("reports the fault {name}: {cause}"), |info| {
             info.all_faults().iter().any(|fault| fault.name == name && fault.message.contains(cause))
         });
+    }
+
+    /// What `kube-config volume ls` prints. Fails while the agent does not run.
+    pub fn list_volumes(&self, node: usize) -> Result<VolumeList, String> {
+        self.call_agent(node, &VolumeQuery::List)
+    }
+
+    #[track_caller]
+    pub fn wait_for_volumes(
+        &self,
+        node: usize,
+        condition: &str,
+        is_met: impl Fn(&VolumeList) -> bool,
+    ) -> VolumeList {
+        self.wait_until_ok(condition, |cluster| {
+            let list = cluster.list_volumes(node)?;
+            if is_met(&list) { Ok(list) } else { Err(format!("the last list: {list:#?}")) }
+        })
     }
 
     /// The listeners of a service on a node. Fails while the agent starts.

@@ -1,5 +1,6 @@
 //! Runs the code blocks of the manual's tutorial.
 
+use agent_socket::{OtherVolumeData, VolumeList};
 use tests::{TestCluster, repository_root};
 
 use crate::lan_server::{LanServer, lan_address};
@@ -11,6 +12,11 @@ const LIST_ENTRY: &str = "<p>Milk\n";
 pub(crate) fn code_blocks(language: &str) -> Vec<&'static str> {
     let blocks = TUTORIAL.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+}
+
+/// What a node has kept of a volume that was recovered elsewhere.
+fn former_data(list: &VolumeList) -> Option<&OtherVolumeData> {
+    list.other_data.iter().find(|data| data.warning.is_some())
 }
 
 /// The terminal on the reader's computer.
@@ -128,14 +134,11 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
 
     cluster.run_node_actions(volume_node, "--start");
     cluster.wait_for_healthy_agent(volume_node);
-    let volumes = terminal.wait_for_output(list_volumes, "may have changes");
-    let row = volumes.lines().find(|line| line.contains("may have changes")).expect(&volumes);
-    let path = row.split_whitespace().find(|word| word.starts_with('/')).expect(row);
+    let list = cluster.wait_for_volumes(1, "the former data is reported", |list| former_data(list).is_some());
+    let path = former_data(&list).unwrap().path.display().to_string();
+    assert!(terminal.run(list_volumes).contains(&path));
     cluster.run(volume_node, &format!("rm -r {path}"));
-    cluster.wait_for_success(
-        1,
-        "volumes=$(kube-config volume ls) && ! echo \"$volumes\" | grep 'may have changes'",
-    );
+    cluster.wait_for_volumes(1, "the former data is gone", |list| former_data(list).is_none());
     terminal.run(automate);
     terminal.wait_for_output(read_list, LIST_ENTRY);
 }

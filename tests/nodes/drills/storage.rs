@@ -1,6 +1,5 @@
 //! Failed cards, nodes that cannot start pods, and the faults of copies.
 
-use agent_socket::VolumeQuery;
 use api_client::node::failed_self_test;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use machine_monitor::ProblemKind;
@@ -58,7 +57,7 @@ fn deploy_with_one_copy(drill: &mut DrillRun<'_>, node: usize) {
     drill.deploy(Application::default().with_volume().on_node(node));
     drill.run("kubectl annotate pvc data bramble.io/copy-interval=24h");
     drill.cluster.wait_until("the volume has a copy", |cluster| {
-        let volumes = cluster.call_agent(1, &VolumeQuery::List).ok()?.volumes;
+        let volumes = cluster.list_volumes(1).ok()?.volumes;
         volumes.into_iter().find(|volume| volume.claim.namespace == drill.namespace)?.copy?.age_seconds
     });
 }

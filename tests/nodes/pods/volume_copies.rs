@@ -7,7 +7,6 @@ mod two_nodes;
 use std::process::Stdio;
 use std::time::Instant;
 
-use agent_socket::{VolumeList, VolumeQuery};
 use api_client::node::is_node_ready;
 use api_client::pod::{assigned_node, is_pod_active, is_pod_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -58,17 +57,6 @@ fn wait_for_pod_on(cluster: &TestCluster, node: &str) -> String {
     pods.remove(0).metadata.name.expect("a name")
 }
 
-fn list_volumes(cluster: &TestCluster) -> Result<VolumeList, String> {
-    cluster.call_agent(1, &VolumeQuery::List)
-}
-
-fn wait_for_list(cluster: &TestCluster, condition: &str, is_met: impl Fn(&VolumeList) -> bool) {
-    cluster.wait_until_ok(condition, |cluster| {
-        let list = list_volumes(cluster)?;
-        is_met(&list).then_some(()).ok_or_else(|| format!("{list:#?}"))
-    });
-}
-
 /// Waits for a copy that has begun after this call, which is the second one that ends after it.
 fn wait_for_new_copy(cluster: &TestCluster, node: &str) {
     for _ in 0..2 {
@@ -76,7 +64,7 @@ fn wait_for_new_copy(cluster: &TestCluster, node: &str) {
         cluster.wait_until_ok(&format!("{node} has a new copy"), |cluster| {
             // The clock is read first, so a slow response cannot make an old copy look new.
             let waited_seconds = started_at.elapsed().as_secs();
-            let list = list_volumes(cluster)?;
+            let list = cluster.list_volumes(1)?;
             let copy = list.volumes.first().and_then(|volume| volume.copy.as_ref());
             let age = copy.filter(|copy| copy.node == node).and_then(|copy| copy.age_seconds);
             age.filter(|age| *age < waited_seconds).ok_or_else(|| format!("{list:#?}"))
@@ -157,7 +145,7 @@ fn databases_continue_from_copies_after_power_cuts() {
     // The node that returns keeps its directory, and gets the copies.
     start_node(&cluster, 2);
     wait_for_new_copy(&cluster, "node2");
-    wait_for_list(&cluster, "node2 has older data", |list| !list.other_data.is_empty());
+    cluster.wait_for_volumes(1, "node2 has older data", |list| !list.other_data.is_empty());
     let list: Value = serde_json::from_str(&cluster.run(1, "kube-config volume ls --json")).unwrap();
     assert_eq!(list["volumes"][0]["copy"]["node"], "node2");
     assert_eq!(list["otherData"][0]["node"], "node2");
@@ -263,7 +251,7 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     wait_for_new_copy(&cluster, "node3");
     damage_copy(&cluster, 3);
     assert!(cluster.run(1, "kube-config volume verify").contains("had a damaged file, and is repaired"));
-    wait_for_list(&cluster, "the copy is verified", |list| {
+    cluster.wait_for_volumes(1, "the copy is verified", |list| {
         list.volumes[0]
             .copy
             .as_ref()
@@ -285,7 +273,7 @@ fn moves_lose_nothing_and_survive_power_cuts() {
         1,
         "kubectl delete deployment app && kubectl delete pods --all --now && kubectl delete pvc data",
     );
-    wait_for_list(&cluster, "the volume and its copy are deleted", |list| {
+    cluster.wait_for_volumes(1, "the volume and its copy are deleted", |list| {
         list.volumes.is_empty() && list.other_data.is_empty() && list.silent_nodes.is_empty()
     });
 }
@@ -313,7 +301,7 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
     cluster.run(1, "kube-config disable-node --force --skip-drain && kube-config restore --force old.backup");
     start_node(&cluster, 2);
     [2, 3].into_iter().for_each(|node| cluster.wait_for_replica(node, 1));
-    wait_for_list(&cluster, "the newer data is reported", |list| {
+    cluster.wait_for_volumes(1, "the newer data is reported", |list| {
         list.volumes[0]
             .problem
             .as_ref()

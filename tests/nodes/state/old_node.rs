@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use agent_socket::{VolumeList, VolumeQuery, VolumeSummary};
+use agent_socket::{VolumeList, VolumeSummary};
 use api_client::node::is_node_ready;
 use api_client::pod::is_pod_ready;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod};
@@ -142,10 +142,8 @@ fn wait_for_volumes(
     condition: &str,
     is_met: impl Fn(&VolumeSummary) -> bool,
 ) -> VolumeList {
-    cluster.wait_until_ok(&format!("the volumes {condition}"), |cluster| {
-        let list: VolumeList = cluster.call_agent(1, &VolumeQuery::List)?;
-        let claims = list.volumes.iter().filter(|volume| is_met(volume)).map(|volume| &volume.claim.name);
-        if claims.eq(CLAIMS) { Ok(list) } else { Err(format!("the last list: {list:#?}")) }
+    cluster.wait_for_volumes(1, &format!("the volumes {condition}"), |list| {
+        list.volumes.iter().filter(|volume| is_met(volume)).map(|volume| &volume.claim.name).eq(CLAIMS)
     })
 }
 

@@ -28,6 +28,15 @@ pub fn with_output_on_error<T>(result: Result<T>, guest: &mut Guest, command: &s
     })
 }
 
+/// Waits until the cluster has a problem with this reason, which mentions `cause`.
+pub fn wait_for_problem(guest: &mut Guest, reason: &str, cause: &str) -> Result<()> {
+    guest.wait_for_json("kube-config info --json; true", 3 * MINUTE, |info| {
+        let mut problems = info["clusterProblems"]["problems"].as_array().into_iter().flatten();
+        problems.any(|problem| problem["key"]["reason"] == reason && problem.to_string().contains(cause))
+    })?;
+    Ok(())
+}
+
 /// Prints a measurement in the format that `hack/bench image` reads.
 pub fn print_measurement(name: &str, value: f64) {
     println!("measured: {name} = {value:.1}");

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, with_output_on_error};
+use qemu::guest_checks::{
+    MINUTE, check_system_is_healthy, load_hello_image, wait_for_problem, with_output_on_error,
+};
 use qemu::{Guest, GuestNetwork, LinkConditions, MachineType, VirtualSwitch, X86_BOARD};
 use serde_json::{Value, json};
 
@@ -127,11 +129,7 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
         "sync && mount -o remount,errors=remount-ro /var && echo worn >/sys/fs/ext4/vda4/trigger_fs_error";
     worker.run_successfully(&format!("{fail_card} && ! touch /var/probe"), MINUTE)?;
     master.wait_for_json(READ_NODE_SPEC, 3 * MINUTE, |spec| spec["taints"][0]["effect"] == "NoSchedule")?;
-    master.wait_for_json("kube-config info --json; true", 3 * MINUTE, |info| {
-        info["clusterProblems"]["problems"].as_array().into_iter().flatten().any(|problem| {
-            problem["key"]["reason"] == "read-only-disk" && problem.to_string().contains("/dev/vda4")
-        })
-    })?;
+    wait_for_problem(master, "read-only-disk", "/dev/vda4")?;
     wait_for_line_of_this_boot(master)?;
     master.wait_for_output("kubectl logs writer-0", &first_line, 3 * MINUTE)?;
 

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{
     MINUTE, check_system_is_healthy, create_pod_with_volume, load_hello_image, wait_for_network,
-    wait_for_pod_starts, wait_for_scheduled_backup, with_output_on_error,
+    wait_for_pod_starts, wait_for_problem, wait_for_scheduled_backup, with_output_on_error,
 };
 use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch, X86_BOARD};
 use serde_json::json;
@@ -354,11 +354,7 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     let open_window = format!("{SHOW_WINDOW} \"$(date '+%a %H:%M')\" --index {index_url}");
     let output = master.run_successfully(&open_window, MINUTE)?;
     assert!(output.contains("Asia/Tokyo") && output.contains("open now"), "{output}");
-    master.wait_for_json("kube-config info --json; true", 3 * MINUTE, |info| {
-        info["clusterProblems"]["problems"].as_array().into_iter().flatten().any(|problem| {
-            problem["key"]["reason"] == "UpdateHeldBack" && problem.to_string().contains("No time server")
-        })
-    })?;
+    wait_for_problem(&mut master, "UpdateHeldBack", "No time server")?;
 
     master.run_successfully("kube-config auto-backup enable --at $(date -d 70sec +%R)", MINUTE)?;
     master.wait_for_json("kube-config auto-backup --json", 5 * MINUTE, |status| {

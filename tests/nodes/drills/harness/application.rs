@@ -3,7 +3,6 @@
 use std::process::Command;
 use std::time::Instant;
 
-use agent_socket::VolumeQuery;
 use serde_json::{Value, json};
 
 use super::cluster::DrillCluster;
@@ -122,7 +121,7 @@ fn wait_for_next_copy(cluster: &DrillCluster, namespace: &str) {
     let (started_at, node) = (Instant::now(), cluster.owner_node());
     cluster.wait_until("the volume has a new copy", |cluster| {
         let waited_seconds = started_at.elapsed().as_secs();
-        let volumes = cluster.call_agent(node, &VolumeQuery::List).ok()?.volumes;
+        let volumes = cluster.list_volumes(node).ok()?.volumes;
         let volume = volumes.into_iter().find(|volume| volume.claim.namespace == namespace)?;
         volume.copy?.age_seconds.filter(|age| *age < waited_seconds)
     });

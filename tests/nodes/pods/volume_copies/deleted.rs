@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 use tests::{CommandOutput, TestCluster};
 
-use super::{application_manifest, database_pod_spec, list_volumes, read_database_check, wait_for_list};
+use super::{application_manifest, database_pod_spec, read_database_check};
 
 #[track_caller]
 fn run_helm(cluster: &TestCluster, arguments: &str) {
@@ -54,11 +54,11 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     run_helm(&cluster, "install db ./chart");
     assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
     cluster.run(1, "kubectl uncordon node3 && kubectl cordon node2");
-    wait_for_list(&cluster, "the volume has a copy", |list| {
+    cluster.wait_for_volumes(1, "the volume has a copy", |list| {
         list.volumes[0].copy.as_ref().is_some_and(|copy| copy.age_seconds.is_some())
     });
     run_helm(&cluster, "uninstall db");
-    wait_for_list(&cluster, "the directory and the copy are kept", |list| {
+    cluster.wait_for_volumes(1, "the directory and the copy are kept", |list| {
         list.volumes.is_empty() && list.deleted.len() == 2
     });
 
@@ -76,7 +76,7 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     cluster.run(2, "cd /var/lib/bramble/volumes && ls .replaced/*/new && ! ls pvc-*/new");
     wait_for_status(&cluster, "the problem has ended", |status| !reports_earlier_data(status));
     cluster.run(1, "kube-config volume erase default/data");
-    assert!(list_volumes(&cluster).unwrap().deleted.is_empty());
+    assert!(cluster.list_volumes(1).unwrap().deleted.is_empty());
 
     // The data also comes back before its claim does.
     run_helm(&cluster, "uninstall db");
@@ -85,7 +85,7 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     assert!(read_database_check(&cluster, "node2")[0] > rows[0]);
 
     let (volumes, name) =
-        (cluster.api::<PersistentVolume>(), list_volumes(&cluster).unwrap().volumes.remove(0).volume);
+        (cluster.api::<PersistentVolume>(), cluster.list_volumes(1).unwrap().volumes.remove(0).volume);
     cluster.run(1, "kubectl annotate storageclass local-path bramble.io/keep-deleted=false");
     volumes.wait_for(&name, "follows its class", |volume| {
         volume.metadata.annotations.iter().any(|map| map.contains_key("bramble.io/keep-deleted"))

@@ -1,6 +1,5 @@
 //! The master of two nodes dies, and the worker continues with its copies.
 
-use agent_socket::{VolumeList, VolumeQuery};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 use tests::TestCluster;
@@ -33,13 +32,6 @@ fn apply(cluster: &TestCluster, objects: &[Value]) {
 
 fn wait_for_starts(cluster: &TestCluster, name: &str, expected: &str) {
     cluster.wait_for_stdout(2, &format!("kubectl exec deployment/{name} -- cat /data/starts"), expected);
-}
-
-fn wait_for_list(cluster: &TestCluster, condition: &str, is_met: impl Fn(&VolumeList) -> bool) -> VolumeList {
-    cluster.wait_until_ok(condition, |cluster| {
-        let list: VolumeList = cluster.call_agent(2, &VolumeQuery::List)?;
-        if is_met(&list) { Ok(list) } else { Err(format!("{list:#?}")) }
-    })
 }
 
 fn export_and_list(claim: &str) -> String {
@@ -113,7 +105,7 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
     ["app", "auto"].into_iter().for_each(|name| wait_for_starts(&cluster, name, "node1\nnode2\n"));
     // Node 1 could have recovered this volume while node 2 was cut off.
     let command = "kube-config volume recover default/own --from node2";
-    wait_for_list(&cluster, "the command for the own volume is named", |list| {
+    cluster.wait_for_volumes(2, "the command for the own volume is named", |list| {
         list.volumes
             .iter()
             .any(|volume| volume.problem.as_ref().is_some_and(|problem| problem.contains(command)))
@@ -140,7 +132,7 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     cluster.run(2, "kube-config restore --force empty.backup");
     cluster.wait_for_replica(1, 2);
     let command = format!("kube-config volume recover default/app --copy-of {volume}");
-    wait_for_list(cluster, "the copy is offered", |list| {
+    cluster.wait_for_volumes(2, "the copy is offered", |list| {
         list.other_data.iter().any(|data| data.commands.contains(&command))
     });
     assert!(cluster.run(2, "kube-config volume ls").contains("default/app (gone)"));
