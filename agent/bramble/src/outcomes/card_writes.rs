@@ -75,7 +75,9 @@ async fn read_counters(card: SdCard, kubelet: &Kubelet) -> WriteCounters {
         }
         // The counters of threads and processes do not tell the disk.
         if counters.card.has_data_directory {
-            counters.add(CardWriter::ClusterState, "", sys::read_thread_writes(store::WRITER_THREAD));
+            for thread in store::LOG_THREADS {
+                counters.add(CardWriter::ClusterState, thread, sys::read_thread_writes(thread));
+            }
             counters.add(CardWriter::VolumeCopies, "", sys::read_thread_writes(local_volumes::COPY_THREAD));
         }
         counters

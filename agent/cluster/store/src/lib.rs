@@ -39,5 +39,5 @@ pub use replication::thread_priority::prioritize_current_thread;
 pub use replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
 pub use state_export::{create_empty_store_directory, create_store_directory};
 pub use status::{DiskWriteFailure, MemberProgress, RaftRole, StoreStatus};
-pub use store::{Store, StoreConfig, WRITER_THREAD, WeakStore};
+pub use store::{LOG_THREADS, Store, StoreConfig, WeakStore};
 pub use wire::{DecodeError, KeyspaceSnapshot, LOG_FORMAT_VERSION};

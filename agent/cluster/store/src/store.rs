@@ -30,8 +30,10 @@ use crate::replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveErr
 use crate::status::{RaftRole, StoreStatus};
 use crate::wire;
 
-/// The name of the thread that writes the log.
-pub const WRITER_THREAD: &str = "store-writer";
+const WRITER_THREAD: &str = "store-writer";
+const RAFT_THREAD: &str = "store-raft";
+/// The names of the threads that write the log. The Raft thread writes it while this node is the only member.
+pub const LOG_THREADS: [&str; 2] = [WRITER_THREAD, RAFT_THREAD];
 
 /// Maximum size of a message without a snapshot. Raft can merge several appends for a member into one
 /// message.
@@ -245,7 +247,7 @@ impl Store {
         };
         let threads = StoreThreads {
             writer: Some(spawn_thread(WRITER_THREAD, || run_writer(writer), &config.dir)?),
-            raft: Some(spawn_thread("store-raft", || raft_thread.run(), &config.dir)?),
+            raft: Some(spawn_thread(RAFT_THREAD, || raft_thread.run(), &config.dir)?),
         };
         let inner = StoreInner {
             id: config.id,
