@@ -114,15 +114,16 @@ fn caa_forbids_renewal(drill: &mut DrillRun<'_>) {
 
 /// The nodes share this machine's clock, so the CA's clock is moved instead.
 fn wrong_clock(drill: &mut DrillRun<'_>) {
-    let internet = deploy(drill);
-    let earlier_count = internet.accepted_requests("newOrder").len();
+    let (internet, host) = (deploy(drill), host(drill));
     internet.set_fault("clock-offset", -70 * 24 * 3600);
     // A board gets a wrong time when it starts.
     drill.node_actions(1, "--restart-agent");
     drill.cluster.wait_until_caught_up();
     publish_with_failure(drill, CertificateFailureCause::WrongClock);
     drill.can_do(PhysicalTask::CheckNetwork, move |_| {
-        assert_eq!(internet.accepted_requests("newOrder").len(), earlier_count);
+        let is_ordered =
+            internet.accepted_requests("newOrder").iter().any(|order| order.hosts.contains(&host));
+        assert!(!is_ordered, "a leader with a wrong clock has ordered a certificate");
         internet.end_fault("clock-offset");
     });
     repair_single_problem(drill);
