@@ -124,10 +124,11 @@ fn list_reported_changes(cluster: &TestCluster) -> Vec<ListedProblem> {
         .collect()
 }
 
+/// Does not wait until the nodes have caught up, which f4480a1e cannot tell. The callers wait for the answers.
 fn wait_for_applications(cluster: &TestCluster) {
     for name in ["front", "back"] {
         cluster.wait_for_deployment(name, 2);
-        cluster.wait_for_service(name, 2);
+        cluster.wait_for_endpoint_slices(name, 2);
     }
 }
 
