@@ -41,6 +41,8 @@ const COMMANDS: [&str; 8] = [
     "cluster-address",
     "token",
 ];
+/// The exit status of a command that the agent lacks.
+const USAGE_ERROR_CODE: i32 = 2;
 /// The problems with which an upgrade reports a change.
 const CHANGES: [ProblemKind; 3] =
     [ProblemKind::PathMatchingChanged, ProblemKind::HostNameRefused, ProblemKind::LimitRangeRefusesPods];
@@ -74,8 +76,9 @@ impl ClusterAnswers {
             .into_iter()
             .chain(["curl -s --noproxy '*' localhost:8080/api/status".to_owned()])
             .filter_map(|command| {
-                let document = serde_json::from_str(&cluster.try_run(1, &command).stdout).ok()?;
-                Some((command, document))
+                let output = cluster.try_run(1, &command);
+                let document = serde_json::from_str(&output.stdout).ok()?;
+                (output.code != USAGE_ERROR_CODE).then_some((command, document))
             });
         Self { lines, documents: documents.collect() }
     }
