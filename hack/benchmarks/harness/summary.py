@@ -8,6 +8,8 @@ from benchmarks.harness.lab import REPO
 
 SUMMARY_PAGE = REPO / "docs/reference/benchmarks.md"
 README = REPO / "README.md"
+# The goals of these sections do not concern owners.
+DEVELOPER_SECTIONS = [report.SECTION_TITLES["loop"]]
 
 
 class Figure(NamedTuple):
@@ -42,7 +44,6 @@ FIGURES = {
             "pause of API writes when the leader dies", "board", "three nodes: leader killed -> write acknowledged, s", "{1} s"
         ),
         POWER_CUT._replace(template="{1} s"),
-        Figure("daily card writes of a node with a crash loop", "daily-writes", "**total**", "{2} MB", "load `crash-loop`"),
         Figure(
             "daily card writes for five applications that each log a line every 10 s",
             "daily-writes",
@@ -120,7 +121,7 @@ def list_missed_goals(results: dict[str, str]) -> str:
     lines = [
         f"* {link_to_results(title, title, '..')}: {' '.join(sentences.split())}"
         for title, section in results.items()
-        if (sentences := section.partition(report.MISSED_GOALS)[2])
+        if title not in DEVELOPER_SECTIONS and (sentences := section.partition(report.MISSED_GOALS)[2])
     ]
     return "\n".join(lines) or "All benchmarks meet their goals."
 
