@@ -14,9 +14,10 @@ pub(crate) fn code_blocks(language: &str) -> Vec<&'static str> {
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
-/// What a node has kept of a volume that was recovered elsewhere.
+/// What a node has kept of a volume that was recovered elsewhere. Data with another warning must not be deleted.
 fn former_data(list: &VolumeList) -> Option<&OtherVolumeData> {
-    list.other_data.iter().find(|data| data.warning.is_some())
+    let warning = "may have changes that the volume lacks";
+    list.other_data.iter().find(|data| data.warning.as_deref() == Some(warning))
 }
 
 /// The terminal on the reader's computer.
@@ -135,7 +136,9 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
     cluster.run_node_actions(volume_node, "--start");
     cluster.wait_for_healthy_agent(volume_node);
     let list = cluster.wait_for_volumes(1, "the former data is reported", |list| former_data(list).is_some());
-    let path = former_data(&list).unwrap().path.display().to_string();
+    let data = former_data(&list).unwrap();
+    assert_eq!(data.node, format!("node{volume_node}"));
+    let path = data.path.display().to_string();
     assert!(terminal.run(list_volumes).contains(&path));
     cluster.run(volume_node, &format!("rm -r {path}"));
     cluster.wait_for_volumes(1, "the former data is gone", |list| former_data(list).is_none());

@@ -162,7 +162,10 @@ fn upgrade_changes_no_answer_without_naming_the_way_back() {
         let is_complete = !has_errors && answers.lines.contains("with a password: 200 ");
         if is_complete { Ok(answers) } else { Err(format!("{:#?}", answers.lines)) }
     });
-    println!("recorded {} lines, and {:?}", old_answers.lines.len(), old_answers.documents.keys());
+    let recorded = old_answers.documents.keys();
+    println!("recorded {} lines, and {recorded:?}", old_answers.lines.len());
+    let has_all_commands = recorded.len() == COMMANDS.len() + 1;
+    assert!(has_known_changes || has_all_commands, "a command or the status page has printed no JSON");
 
     (1..=3).for_each(|node| upgrade_agent(cluster, node));
     make_leader(cluster, 1);

@@ -51,6 +51,15 @@ async fn page_reports_an_unavailable_api_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pods_are_unknown_if_only_the_nodes_are_listed() {
+    let dashboard = test_dashboard();
+    dashboard.api.server.set_fault("pods", Some(RequestFault::Status(503)));
+    let page = dashboard.get_text("/").await;
+    assert!(page.contains("<dt>Pods running</dt><dd class=\"name\">unknown"), "{page}");
+    assert!(!page.contains("<dt>Nodes ready</dt><dd class=\"name\">unknown"), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn pages_of_pods_and_nodes_are_unavailable_until_these_are_listed() {
     let dashboard = test_dashboard();
     dashboard.api.server.set_fault(ALL_RESOURCES, Some(RequestFault::NoResponse));
