@@ -31,14 +31,17 @@ const HOSTS: &str = "bramble nginx traefik exact.bramble exact.traefik a.all.ngi
 const PATHS: &str = "/ /api /api/ /api-docs /app /apple /API /x/../app";
 const PAGES: &str = "/ /api/status /metrics /healthz /raft /login /nodes/node2 /nodes/other /other";
 /// An older agent lacks some of these commands.
-const COMMANDS: [&str; 8] = [
+const COMMANDS: [&str; 11] = [
     "info",
     "volume ls",
-    "list-addons",
+    "image ls",
+    "addons",
+    "services",
     "auto-backup",
     "notify",
     "upgrade --window",
     "cluster-address",
+    "address-pool",
     "token",
 ];
 /// The exit status of a command that the agent lacks.
