@@ -93,7 +93,7 @@ native_build() {
 
 # cross_build TARGET BOARD [--layer DIRECTORY]...: builds the agent and /init.
 cross_build() {
-  local target=$1 board=$2 gnu upper_target lower_target paths flags
+  local target=$1 board=$2 gnu upper_target lower_target paths flags link_args=("${agent_link_args[@]}")
   if [ "$target" = x86_64-unknown-linux-gnu ]; then
     native_build "$target" "$board"
     return
@@ -124,9 +124,12 @@ cross_build() {
     (cd "$REPO" && cross_cargo check -p bramble -p bramble-init)
     return
   fi
+  # LLVM's outliner keeps the machine code of the whole program in memory. For armv7 it outlines nothing, and only doubles the
+  # memory of the build.
+  case "$target" in armv7-*) link_args+=(-C llvm-args=-enable-machine-outliner=never) ;; esac
   # Run cargo in the workspace's directory, since the current directory would influence the programs.
   step "$board: building the agent for $target (the first time: ten minutes and more)"
   # Both use the same RUSTFLAGS. Otherwise cargo would build their common dependencies again each time.
-  (cd "$REPO" && cross_cargo rustc -p bramble --bin bramble -- "${agent_link_args[@]}")
+  (cd "$REPO" && cross_cargo rustc -p bramble --bin bramble -- "${link_args[@]}")
   (cd "$REPO" && cross_cargo rustc -p bramble-init --bin bramble-init -- -C target-feature=+crt-static)
 }
