@@ -17,7 +17,8 @@ fn kubelet_metrics_show_throttling_disk_writes_and_oom_kills() {
          [ ! -e $limit ] || echo \"$(cat /sys/block/${disk#/dev/}/dev) 0\" > $limit",
     );
     let disk = disk.trim();
-    let write = format!("dd if=/dev/zero of={disk} bs=1M count=2 conv=fsync; exec sleep 600");
+    // Any cgroup that lacks memory can make the kernel write cached pages early. cgroup v1 counts those for no container.
+    let write = format!("dd if=/dev/zero of={disk} bs=1M count=2 oflag=direct && exec sleep 600");
     let pods = [
         pod_manifest("busy", "while true; do :; done", "resources: {limits: {cpu: 50m}}"),
         pod_manifest("writer", &write, "securityContext: {privileged: true}"),
@@ -48,12 +49,13 @@ fn kubelet_metrics_show_throttling_disk_writes_and_oom_kills() {
         ("", "kubelet_certificate_manager_client_ttl_seconds", Default::default(), year / 2.0..year),
         ("", "kubelet_certificate_manager_server_ttl_seconds", Default::default(), year / 2.0..year),
     ] {
-        cluster.wait_until(&format!("{name} with {labels:?} is in {range:?}"), |cluster| {
-            let text = cluster.get_from_api(1, &format!("/api/v1/nodes/node1/proxy/metrics{path}")).ok()?;
+        cluster.wait_until_ok(&format!("{name} with {labels:?} is in {range:?}"), |cluster| {
+            let text = cluster.get_from_api(1, &format!("/api/v1/nodes/node1/proxy/metrics{path}"))?;
             let is_sample =
                 |line: &&str| line.starts_with(name) && labels.iter().all(|part| line.contains(part));
-            let value: f64 = text.lines().find(is_sample)?.rsplit_once(' ')?.1.parse().ok()?;
-            range.contains(&value).then_some(())
+            let sample = text.lines().find(is_sample).ok_or("there is no such sample")?;
+            let value = sample.rsplit_once(' ').and_then(|(_, value)| value.parse::<f64>().ok());
+            value.filter(|value| range.contains(value)).ok_or_else(|| sample.to_owned())
         });
     }
 }
