@@ -1,6 +1,7 @@
 """The intended differences, in which Bramble ignores a part of a request that changes what Traefik does.
 
-Such a request passes only if Bramble treats it like the request without this part, and if that request passes."""
+Such a request passes only if Bramble treats it like the request without this part, and if that request passes. If
+Bramble refuses the handshake of that request, Traefik's answer to it counts."""
 
 from dataclasses import replace
 from typing import NamedTuple
