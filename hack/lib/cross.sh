@@ -15,7 +15,9 @@ PROFILE=release
 is_check_only=no
 
 # Arguments of rustc that link the agent. hack/image adds some.
-agent_link_args=(-C "link-arg=-Wl,-T,hack/lib/no-unwind.ld")
+# LLVM's outliner keeps the machine code of the whole program in memory, so the build would need 12 GiB instead of 5.
+# For aarch64 it saves an eighth of the agent, but nothing after compression. For armv7 it saves nothing.
+agent_link_args=(-C "link-arg=-Wl,-T,hack/lib/no-unwind.ld" -C llvm-args=-enable-machine-outliner=never)
 
 # cross_program_path TARGET PROGRAM
 cross_program_path() { echo "$CROSS/$1/$PROFILE/$2"; }
@@ -93,7 +95,7 @@ native_build() {
 
 # cross_build TARGET BOARD [--layer DIRECTORY]...: builds the agent and /init.
 cross_build() {
-  local target=$1 board=$2 gnu upper_target lower_target paths flags link_args=("${agent_link_args[@]}")
+  local target=$1 board=$2 gnu upper_target lower_target paths flags
   if [ "$target" = x86_64-unknown-linux-gnu ]; then
     native_build "$target" "$board"
     return
@@ -124,12 +126,9 @@ cross_build() {
     (cd "$REPO" && cross_cargo check -p bramble -p bramble-init)
     return
   fi
-  # LLVM's outliner keeps the machine code of the whole program in memory. For armv7 it outlines nothing, and only doubles the
-  # memory of the build.
-  case "$target" in armv7-*) link_args+=(-C llvm-args=-enable-machine-outliner=never) ;; esac
   # Run cargo in the workspace's directory, since the current directory would influence the programs.
   step "$board: building the agent for $target (the first time: ten minutes and more)"
   # Both use the same RUSTFLAGS. Otherwise cargo would build their common dependencies again each time.
-  (cd "$REPO" && cross_cargo rustc -p bramble --bin bramble -- "${link_args[@]}")
+  (cd "$REPO" && cross_cargo rustc -p bramble --bin bramble -- "${agent_link_args[@]}")
   (cd "$REPO" && cross_cargo rustc -p bramble-init --bin bramble-init -- -C target-feature=+crt-static)
 }
