@@ -68,7 +68,8 @@ def measure_boots() -> dict[str, float]:
 
 def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
     """Sizes of the newest card images, and boots in QEMU. The times are from full emulation on this machine, not from a Pi. Idle
-    memory is what `free` reports as used on raspi3b, without the kernel's per-CPU lists of free pages."""
+    memory is what `free` reports as used on raspi3b, without the kernel's per-CPU lists of free pages. On a master, it includes
+    the agent's code, which is locked in memory."""
     lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []
     sizes = measure_sizes()
@@ -77,5 +78,5 @@ def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
         unit = "MiB" if name in sizes else "MB" if "memory" in name else "s"
         lines.append(f"| {name} | {value:.1f} {unit} |")
         if limit and value > limit:
-            missed.append(name)
+            missed.append(f'The result "{name}" is {value:.0f} {unit}; the goal is {limit} {unit}.')
     return "\n".join(lines), missed

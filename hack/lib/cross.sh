@@ -16,7 +16,7 @@ is_check_only=no
 
 # Arguments of rustc that link the agent. hack/image adds some.
 # LLVM's outliner keeps the machine code of the whole program in memory, so the build would need 12 GiB instead of 5.
-# For aarch64 it saves an eighth of the agent, but nothing after compression. For armv7 it saves nothing.
+# For aarch64 it would save 4 MB of a node's memory, but nothing on the card. For armv7 it saves nothing.
 agent_link_args=(-C "link-arg=-Wl,-T,hack/lib/no-unwind.ld" -C llvm-args=-enable-machine-outliner=never)
 
 # cross_program_path TARGET PROGRAM

@@ -69,6 +69,12 @@ pub fn used_memory(guest: &mut Guest) -> Result<f64> {
     Ok(((sum("MemTotal:")? - sum("MemAvailable:")?) * 1024.0 - per_cpu_free_bytes) / 1e6)
 }
 
+/// The part of [`used_memory`] that is locked, in MB. On a card, this is the code of the agent.
+pub fn locked_memory(guest: &mut Guest) -> Result<f64> {
+    let output = guest.run_successfully("grep ^Mlocked: /proc/meminfo | tr -dc 0-9; echo", MINUTE)?;
+    Ok(output.trim().parse::<f64>()? * 1024.0 / 1e6)
+}
+
 /// Waits for a default route, because the shell on the console starts before the network is up.
 pub fn wait_for_network(guest: &mut Guest) -> Result<()> {
     guest.wait_for_output("ip route", "default", 8 * MINUTE).map(drop)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use qemu::guest_checks::{
-    MINUTE, boot_times, check_pod_with_loaded_image, check_system_is_healthy, enable_master,
+    MINUTE, boot_times, check_pod_with_loaded_image, check_system_is_healthy, enable_master, locked_memory,
     print_measurement, used_memory, wait_for_network,
 };
 use qemu::{Guest, GuestNetwork, MachineType};
@@ -148,7 +148,12 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     check_pod_with_loaded_image(&mut guest)?;
     let master_memory = used_memory(&mut guest)?;
     print_measurement(&format!("{board}: idle memory as a master, MB"), master_memory);
-    assert!(!is_raspberry_pi || master_memory <= 128.0, "the master uses {master_memory} MB");
+    let code = locked_memory(&mut guest)?;
+    print_measurement(&format!("{board}: part of this memory that is the agent's code, MB"), code);
+    assert!(code > 0.0, "the agent has not locked its code");
+    // Code that is not locked counts as available memory. `hack/bench image` has the goal for the sum.
+    let other_memory = master_memory - code;
+    assert!(!is_raspberry_pi || other_memory <= 112.0, "the master uses {other_memory} MB besides its code");
     guest.reboot()?;
     guest.wait_for_output("kubectl get nodes", " Ready ", 8 * MINUTE)?;
     guest.run_successfully("grep -q Bramble /var/log/bramble/system.log", MINUTE)?;
