@@ -55,9 +55,16 @@ pub fn boot_times(guest: &mut Guest) -> Result<(f64, f64)> {
     Ok((login / 1e6, ready_at.trim().parse::<f64>()? - booted_at.trim().parse::<f64>()?))
 }
 
-/// Memory that the whole system uses, in MB. Unlike `free`, this does not count the kernel's per-CPU lists of free pages,
-/// which can hold tens of megabytes after a program has ended.
-pub fn used_memory(guest: &mut Guest) -> Result<f64> {
+/// Memory that the whole system uses, in MB.
+pub struct UsedMemory {
+    /// Unlike `free`, this does not count the kernel's per-CPU lists of free pages, which can hold tens of megabytes after a
+    /// program has ended.
+    pub total: f64,
+    /// The part that is locked. On a card, this is the code of the agent.
+    pub locked: f64,
+}
+
+pub fn used_memory(guest: &mut Guest) -> Result<UsedMemory> {
     let command = "echo PageSize: $(getconf PAGESIZE); grep -h : /proc/meminfo /proc/zoneinfo";
     let output = guest.run_successfully(command, MINUTE)?;
     let sum = |label: &str| {
@@ -66,13 +73,8 @@ pub fn used_memory(guest: &mut Guest) -> Result<f64> {
         numbers.reduce(|a, b| a + b).with_context(|| format!("{label} is missing in {output}"))
     };
     let per_cpu_free_bytes = sum("count:")? * sum("PageSize:")?;
-    Ok(((sum("MemTotal:")? - sum("MemAvailable:")?) * 1024.0 - per_cpu_free_bytes) / 1e6)
-}
-
-/// The part of [`used_memory`] that is locked, in MB. On a card, this is the code of the agent.
-pub fn locked_memory(guest: &mut Guest) -> Result<f64> {
-    let output = guest.run_successfully("grep ^Mlocked: /proc/meminfo | tr -dc 0-9; echo", MINUTE)?;
-    Ok(output.trim().parse::<f64>()? * 1024.0 / 1e6)
+    let total_bytes = (sum("MemTotal:")? - sum("MemAvailable:")?) * 1024.0 - per_cpu_free_bytes;
+    Ok(UsedMemory { total: total_bytes / 1e6, locked: sum("Mlocked:")? * 1024.0 / 1e6 })
 }
 
 /// Waits for a default route, because the shell on the console starts before the network is up.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use qemu::guest_checks::{
-    MINUTE, boot_times, check_pod_with_loaded_image, check_system_is_healthy, enable_master, locked_memory,
+    MINUTE, boot_times, check_pod_with_loaded_image, check_system_is_healthy, enable_master,
     print_measurement, used_memory, wait_for_network,
 };
 use qemu::{Guest, GuestNetwork, MachineType};
@@ -132,7 +132,7 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     guest.power_on()?;
     println!("a shell after {:?}", guest.wait_for_shell()?);
     check_system_is_healthy(&mut guest)?;
-    let idle_memory = used_memory(&mut guest)?;
+    let idle_memory = used_memory(&mut guest)?.total;
     print_measurement(&format!("{board}: idle memory of the whole system, MB"), idle_memory);
     // The memory limits apply to the Raspberry Pi only, because QEMU's `virt` machine needs different
     // drivers.
@@ -147,12 +147,12 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     }
     check_pod_with_loaded_image(&mut guest)?;
     let master_memory = used_memory(&mut guest)?;
-    print_measurement(&format!("{board}: idle memory as a master, MB"), master_memory);
-    let code = locked_memory(&mut guest)?;
+    print_measurement(&format!("{board}: idle memory as a master, MB"), master_memory.total);
+    let code = master_memory.locked;
     print_measurement(&format!("{board}: part of this memory that is the agent's code, MB"), code);
     assert!(code > 0.0, "the agent has not locked its code");
     // Code that is not locked counts as available memory. `hack/bench image` has the goal for the sum.
-    let other_memory = master_memory - code;
+    let other_memory = master_memory.total - code;
     assert!(!is_raspberry_pi || other_memory <= 112.0, "the master uses {other_memory} MB besides its code");
     guest.reboot()?;
     guest.wait_for_output("kubectl get nodes", " Ready ", 8 * MINUTE)?;
