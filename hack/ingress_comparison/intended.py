@@ -1,7 +1,6 @@
 """The intended differences, in which Bramble ignores a part of a request that changes what Traefik does.
 
-Such a request passes only if Bramble treats it like the request without this part, and if that request passes. If
-Bramble refuses the handshake of that request, Traefik's answer to it counts."""
+Such a request passes only if Bramble treats it like the request without this part, and if that request passes."""
 
 from dataclasses import replace
 from typing import NamedTuple
@@ -17,6 +16,8 @@ class IntendedDifference(NamedTuple):
     name: str
     # The request without the part that Bramble ignores.
     equivalent: ClientRequest
+    # Only Bramble applies the TLSOption of a rule without a host. If it refuses the equivalent, Traefik's answer counts.
+    may_refuse_handshake: bool = False
 
 
 def is_same_route_with_path_regex(scenario: Scenario, bramble: Outcome, traefik: Outcome) -> bool:
@@ -46,5 +47,6 @@ def find_intended_difference(
     # Traefik compares the names of the TLSOptions. Bramble checks whether the connection meets the TLSOption of the host.
     own_name = "" if request.host_spelling in HOSTS_WITHOUT_SERVER_NAME else None
     if request.uses_tls and request.server_name != own_name and scenario.tls_options and traefik.status in (421, None):
-        return IntendedDifference("a connection for another host meets the TLSOption", replace(request, server_name=own_name))
+        equivalent = replace(request, server_name=own_name)
+        return IntendedDifference("a connection for another host meets the TLSOption", equivalent, may_refuse_handshake=True)
     return None

@@ -66,8 +66,8 @@ class RoundRunner(NamedTuple):
             equivalent = self.compare(number, scenario, intended.equivalent)
             if equivalent.verdict.category == Category.FAILURE:
                 return equivalent
-            # Only Bramble applies the TLSOption of a rule without a host, so it can refuse the handshake of the equivalent.
-            expected = equivalent.traefik if equivalent.bramble.status is None else equivalent.bramble
+            is_refused = intended.may_refuse_handshake and equivalent.bramble.status is None
+            expected = equivalent.traefik if is_refused else equivalent.bramble
             # No header of the client may reach the application only because of the ignored part.
             header_verdict = judge(scenario, request.header_lines(addresses), bramble, expected)
             if str(expected) == str(bramble) and header_verdict.category != Category.FAILURE:
