@@ -142,8 +142,6 @@ pub(crate) struct RaftCore {
     snapshot_sizes: [u64; 2],
     /// The size of the state in the snapshot that is being written.
     next_snapshot_size: u64,
-    /// The records of the leader's snapshot, from the time when Raft accepts it until it is installed.
-    received_keyspace: Option<KeyspaceSnapshot>,
     /// No snapshot is created for followers while the state is larger.
     max_follower_snapshot_bytes: u64,
     /// Whether the last request of a snapshot for a follower was refused because of its size.
@@ -218,7 +216,6 @@ impl RaftCore {
             must_rewrite_files: false,
             snapshot_retry_at: 0,
             next_snapshot_size: 0,
-            received_keyspace: None,
             max_follower_snapshot_bytes: u64::MAX,
             was_snapshot_too_large: false,
             disk_space: DiskSpace::Available,
@@ -320,13 +317,13 @@ impl RaftCore {
             return;
         }
         let was_leader = self.raw_node.raft.state == StateRole::Leader;
-        let accepted_index = |node: &RawNode<InMemoryLog>| node.snap().map(|s| s.get_metadata().index);
-        let earlier_index = accepted_index(&self.raw_node);
         if let Err(error) = self.raw_node.step(message) {
             tracing::debug!(%error, "Raft refused a message");
         }
-        if accepted_index(&self.raw_node) != earlier_index {
-            self.received_keyspace = received_keyspace;
+        if self.raw_node.snap().is_some() {
+            // A disk job has either a snapshot or entries, so the next message must not add entries to this `Ready`.
+            let ready = self.raw_node.ready();
+            self.handle_ready(ready, received_keyspace);
         }
         if !was_leader {
             // Requests wait for the leader lease, and Raft sends the first heartbeat some ticks later. This does
@@ -429,7 +426,7 @@ impl RaftCore {
     pub(crate) fn take_output(&mut self) -> RaftOutput {
         while self.raw_node.has_ready() {
             let ready = self.raw_node.ready();
-            self.handle_ready(ready);
+            self.handle_ready(ready, None);
         }
         self.apply_unpersisted_entries();
         if self.halt_reason.is_some() {
@@ -444,7 +441,8 @@ impl RaftCore {
         std::mem::take(&mut self.output)
     }
 
-    fn handle_ready(&mut self, mut ready: Ready) {
+    /// `received_keyspace` has the records of a snapshot that Raft has just accepted.
+    fn handle_ready(&mut self, mut ready: Ready, received_keyspace: Option<KeyspaceSnapshot>) {
         let number = ready.number();
         self.last_ready_number = number;
         if let Some(hard_state) = ready.hs() {
@@ -460,7 +458,7 @@ impl RaftCore {
         self.send_leader_messages(number, ready.take_messages());
         self.hold_until_persisted(number, ready.take_persisted_messages());
         if !ready.snapshot().is_empty() {
-            self.install_snapshot(number, ready.snapshot().get_metadata());
+            self.install_snapshot(number, ready.snapshot().get_metadata(), received_keyspace);
         } else if ready.must_sync() {
             self.raw_node.mut_store().append(ready.entries());
             let entries = ready.take_entries();
@@ -505,9 +503,14 @@ impl RaftCore {
         }
     }
 
-    fn install_snapshot(&mut self, number: u64, metadata: &SnapshotMetadata) {
-        let Some(keyspace) = self.received_keyspace.take() else {
-            // `step` keeps the records of each snapshot that Raft accepts.
+    fn install_snapshot(
+        &mut self,
+        number: u64,
+        metadata: &SnapshotMetadata,
+        keyspace: Option<KeyspaceSnapshot>,
+    ) {
+        let Some(keyspace) = keyspace else {
+            // `step` passes the records of each snapshot that Raft accepts.
             self.halt_reason = Some("the records of the leader's snapshot are missing".to_owned());
             return;
         };

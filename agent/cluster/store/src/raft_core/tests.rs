@@ -229,6 +229,7 @@ impl Simulation {
             && node.disk.saved.hard_state.term < status.term
             && !(status.leading || status.has_leader_lease)
             && messages.all(|message| message.term < status.term);
+        invariants::check_acknowledgements(&output.messages, &node.disk.saved);
         node.disk.queue.extend(output.jobs);
         self.messages_in_transit.extend(output.messages);
         for (message, keyspace) in output.snapshot_messages {

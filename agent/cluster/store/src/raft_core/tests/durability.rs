@@ -134,3 +134,33 @@ fn leader_keeps_applied_entries_in_memory_until_all_members_have_them() {
     assert!((1..20).contains(&count_entries(&mut sim)));
     sim.recover_and_verify();
 }
+
+#[test]
+fn entries_that_arrive_together_with_a_snapshot_are_saved_before_they_are_acknowledged() {
+    let mut sim = Simulation::new(1, 1);
+    sim.start_node(2, FakeDisk::default());
+    let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };
+    let position = LogPosition { index: 10, term: 1 };
+    let snapshot = StoreSnapshot { position, conf_state, keyspace: KeyspaceSnapshot::default() };
+    let from_leader = Message { from: 1, to: 2, term: 1, ..Message::default() };
+    let mut with_snapshot = from_leader.clone();
+    with_snapshot.set_msg_type(MessageType::MsgSnapshot);
+    with_snapshot.set_snapshot(snapshot.without_records());
+    let with_snapshot = wire::encode_snapshot_message(&with_snapshot, &snapshot.keyspace);
+    let entries = vec![Entry { index: 11, term: 1, ..Entry::default() }];
+    let mut with_entries = Message { index: 10, log_term: 1, commit: 11, entries, ..from_leader };
+    with_entries.set_msg_type(MessageType::MsgAppend);
+
+    sim.messages_in_transit = vec![wire::decode_message(with_snapshot).unwrap(), with_entries];
+    sim.deliver_messages();
+    sim.process_output(2);
+    let mut acknowledged = 0;
+    while !sim.nodes[&2].disk.queue.is_empty() {
+        sim.run_disk_job(2);
+        sim.process_output(2);
+        acknowledged = sim.messages_in_transit.iter().map(|answer| answer.index).max().unwrap();
+        let saved = &sim.nodes[&2].disk.saved;
+        assert_eq!(acknowledged, saved.base.index + saved.entries.len() as u64);
+    }
+    assert_eq!(acknowledged, 11);
+}

@@ -114,8 +114,9 @@ fn find_panic(bug: InjectedBug, seed: u64) -> Option<(String, String)> {
 }
 
 /// The invariants of `invariants.rs`, whose messages begin with these names.
-const HISTORY_INVARIANTS: [&str; 6] = [
+const HISTORY_INVARIANTS: [&str; 7] = [
     "log matching",
+    "saved acknowledgements",
     "state machine safety",
     "leader completeness",
     "linearizable reads",

@@ -1,5 +1,5 @@
 //! What must hold in a simulated cluster at all times, besides the checks of [`Simulation`] itself: log matching,
-//! state machine safety, leader completeness, linearizable reads, and ordered and complete watches.
+//! saved acknowledgements, state machine safety, leader completeness, linearizable reads, and ordered and complete watches.
 
 use futures::FutureExt;
 
@@ -164,6 +164,19 @@ impl WatchClient {
             self.records.values().eq(records.iter()),
             "complete watches: a client of node {node_id} lacks changes up to revision {}",
             keyspace.revision()
+        );
+    }
+}
+
+/// Asserts that a node acknowledges only entries that are on its disk. A leader of a later term may have removed them again.
+pub(super) fn check_acknowledgements(messages: &[Message], saved: &PersistedState) {
+    let last_index = saved.base.index + saved.entries.len() as u64;
+    for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgAppendResponse && !m.reject) {
+        assert!(
+            message.index <= last_index || message.term < saved.hard_state.term,
+            "saved acknowledgements: node {} acknowledges entry {}, but has {last_index}",
+            message.from,
+            message.index,
         );
     }
 }
