@@ -305,6 +305,11 @@ impl RaftCore {
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
                 self.election_backoff.record_transfer(message.term);
             }
+            // A refusal names the last committed entry, but Raft ignores messages from older terms. If that entry ends a
+            // membership change, this node would forever need the vote of a member that no longer starts elections.
+            MessageType::MsgRequestPreVoteResponse if message.reject => {
+                message.term = message.term.max(self.raw_node.raft.term);
+            }
             _ => {}
         }
         if self.last_heard.len() > MAX_MEMBERS {

@@ -194,3 +194,30 @@ fn leadership_transfer_to_a_dead_node_ends_after_an_election_timeout() {
     }
     assert!(!is_transferring(&sim) && sim.leader() == Some(leader));
 }
+
+/// Node 1 has committed the end of a membership change, which made it a learner. Node 2 does not know that, so it still
+/// needs the vote of node 1, which has a longer log and an older term.
+#[test]
+fn refusal_from_an_older_term_ends_a_membership_change() {
+    let mut sim = Simulation::new(1, 1);
+    let conf_state = ConfState {
+        voters: vec![2],
+        voters_outgoing: vec![1],
+        learners_next: vec![1],
+        auto_leave: true,
+        ..ConfState::default()
+    };
+    let snapshot = StoreSnapshot { conf_state, ..bootstrap_snapshot(1) };
+    let mut end_of_change = Entry { index: 2, term: 1, ..Entry::default() };
+    end_of_change.set_entry_type(raft::eraftpb::EntryType::EntryConfChangeV2);
+    let longer_log = vec![end_of_change.clone(), Entry { index: 3, term: 1, ..Entry::default() }];
+    for (id, term, commit, entries) in [(1, 1, 2, longer_log), (2, 2, 1, vec![end_of_change])] {
+        let hard_state = HardState { term, vote: 0, commit };
+        let saved =
+            PersistedState { hard_state, base: snapshot.position, entries, snapshot: Some(snapshot.clone()) };
+        sim.start_node(id, FakeDisk { saved, ..FakeDisk::default() });
+    }
+    sim.history = ClusterHistory::default();
+    sim.leader_by_term.clear();
+    assert_eq!(sim.wait_for_leader(), 2);
+}
