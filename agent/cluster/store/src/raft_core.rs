@@ -305,8 +305,8 @@ impl RaftCore {
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
                 self.election_backoff.record_transfer(message.term);
             }
-            // A refusal names the last committed entry, but Raft ignores messages from older terms. If that entry ends a
-            // membership change, this node would forever need the vote of a member that no longer starts elections.
+            // A rejection names the last committed entry, which may end a membership change that blocks the election.
+            // Raft ignores messages from older terms, so the term is raised. A rejection cannot elect any node.
             MessageType::MsgRequestPreVoteResponse if message.reject => {
                 message.term = message.term.max(self.raw_node.raft.term);
             }

@@ -195,10 +195,10 @@ fn leadership_transfer_to_a_dead_node_ends_after_an_election_timeout() {
     assert!(!is_transferring(&sim) && sim.leader() == Some(leader));
 }
 
-/// Node 1 has committed the end of a membership change, which made it a learner. Node 2 does not know that, so it still
-/// needs the vote of node 1, which has a longer log and an older term.
+/// Only node 1 knows that the end of a membership change is committed, and is now a learner. Node 2 still needs the vote
+/// of node 1, which has a longer log and an older term.
 #[test]
-fn refusal_from_an_older_term_ends_a_membership_change() {
+fn rejection_from_an_older_term_ends_a_membership_change() {
     let mut sim = Simulation::new(1, 1);
     let conf_state = ConfState {
         voters: vec![2],

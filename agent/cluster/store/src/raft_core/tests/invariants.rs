@@ -168,7 +168,7 @@ impl WatchClient {
     }
 }
 
-/// Asserts that a node acknowledges only entries that are on its disk. A leader of a later term may have removed them again.
+/// Asserts that the log on a node's disk reaches each index that the node acknowledges, unless a later leader shortened it.
 pub(super) fn check_acknowledgements(messages: &[Message], saved: &PersistedState) {
     let last_index = saved.base.index + saved.entries.len() as u64;
     for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgAppendResponse && !m.reject) {
