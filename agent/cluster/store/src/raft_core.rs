@@ -463,6 +463,7 @@ impl RaftCore {
         self.send_leader_messages(number, ready.take_messages());
         self.hold_until_persisted(number, ready.take_persisted_messages());
         if !ready.snapshot().is_empty() {
+            assert!(ready.entries().is_empty(), "`step` handles a snapshot before entries can follow it");
             self.install_snapshot(number, ready.snapshot().get_metadata(), received_keyspace);
         } else if ready.must_sync() {
             self.raw_node.mut_store().append(ready.entries());

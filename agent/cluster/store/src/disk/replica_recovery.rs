@@ -59,7 +59,7 @@ pub fn recover_only_voter(
     if replica.state.snapshot.is_none() {
         return Ok(None);
     }
-    let last_kept_index = replica.state.base.index + replica.state.entries.len() as u64;
+    let last_kept_index = replica.state.last_entry_index();
     let last_index = replica.damage.and_then(|damage| damage.last_index);
     let last_write =
         fs::metadata(dir.join(crate::disk::replica_files::LOG)).and_then(|file| file.modified()).ok();
@@ -101,7 +101,7 @@ pub fn read_replica(dir: &Path) -> Result<Option<ReplicaContent>, StoreOpenError
     if state.snapshot.is_none() {
         return damage.map_or(Ok(None), |damage| Err(damage.into()));
     }
-    state.hard_state.commit = state.base.index + state.entries.len() as u64;
+    state.hard_state.commit = state.last_entry_index();
     let (keyspace, _) = replay_log(NON_MEMBER_ID, state)?;
     Ok(Some(ReplicaContent { keyspace, is_damaged: damage.is_some(), written_at }))
 }

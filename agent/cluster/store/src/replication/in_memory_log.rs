@@ -20,6 +20,12 @@ pub(crate) struct PersistedState {
     pub snapshot: Option<StoreSnapshot>,
 }
 
+impl PersistedState {
+    pub(crate) fn last_entry_index(&self) -> u64 {
+        self.base.index + self.entries.len() as u64
+    }
+}
+
 pub(crate) struct InMemoryLog {
     initial_state: RaftState,
     /// Position of the last entry that was removed from the log.

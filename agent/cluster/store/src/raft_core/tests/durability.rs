@@ -23,7 +23,7 @@ fn a_member_that_lost_acknowledged_entries_no_longer_takes_part() {
     sim.crash_node(2);
     let saved = &mut sim.nodes.get_mut(&2).unwrap().disk.saved;
     saved.entries.pop().unwrap();
-    saved.hard_state.commit = saved.base.index + saved.entries.len() as u64;
+    saved.hard_state.commit = saved.last_entry_index();
     sim.restart_node(2);
     (0..10).for_each(|_| sim.step());
     let statuses: Vec<StoreStatus> = sim.statuses().collect();
@@ -160,7 +160,7 @@ fn entries_that_arrive_together_with_a_snapshot_are_saved_before_they_are_acknow
         sim.process_output(2);
         acknowledged = sim.messages_in_transit.iter().map(|answer| answer.index).max().unwrap();
         let saved = &sim.nodes[&2].disk.saved;
-        assert_eq!(acknowledged, saved.base.index + saved.entries.len() as u64);
+        assert_eq!(acknowledged, saved.last_entry_index());
     }
     assert_eq!(acknowledged, 11);
 }

@@ -170,7 +170,7 @@ impl WatchClient {
 
 /// Asserts that the log on a node's disk reaches each index that the node acknowledges, unless a later leader shortened it.
 pub(super) fn check_acknowledgements(messages: &[Message], saved: &PersistedState) {
-    let last_index = saved.base.index + saved.entries.len() as u64;
+    let last_index = saved.last_entry_index();
     for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgAppendResponse && !m.reject) {
         assert!(
             message.index <= last_index || message.term < saved.hard_state.term,
