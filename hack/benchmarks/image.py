@@ -1,6 +1,7 @@
 """Benchmarks of card images."""
 
 import argparse
+import math
 import re
 import sys
 import tomllib
@@ -9,13 +10,13 @@ from pathlib import Path
 from benchmarks.harness.lab import REPO, run_command
 
 MIB = 1 << 20
-# The maximum of a result, in the unit of its row.
+# The maximum of a result, in the unit of its row, and the start of the sentence that reports a higher one.
 LIMITS = {
     # image-builder refuses an image whose root file system or boot files do not fit the slots of a card.
-    "compressed image": 160,
-    "virt: Node Ready after login": 30,
-    "rpi-3: idle memory of the whole system": 100,
-    "rpi-3: idle memory as a master": 128,
+    "compressed image": (160, "The compressed image for {} has"),
+    "virt: Node Ready after login": (30, "In QEMU, the time from the login prompt to a ready node is"),
+    "rpi-3: idle memory of the whole system": (100, "An idle Pi 3 without a cluster uses"),
+    "rpi-3: idle memory as a master": (128, "An idle Pi 3 master uses"),
 }
 # QEMU tests that print lines with `measured:`. That of the Pi 2 is left out, because it is emulated too slowly.
 BOOT_TESTS = ["smoke_virt_master_is_ready_after_reboot", "pi3_master_runs_pod_and_reboots"]
@@ -74,9 +75,10 @@ def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
     missed: list[str] = []
     sizes = measure_sizes()
     for name, value in (sizes | measure_boots()).items():
-        limit = LIMITS.get(name) or LIMITS.get(name.split(",")[0])
+        kind, *board = name.split(", ")
+        limit, subject = LIMITS.get(kind, (math.inf, ""))
         unit = "MiB" if name in sizes else "MB" if "memory" in name else "s"
         lines.append(f"| {name} | {value:.1f} {unit} |")
-        if limit and value > limit:
-            missed.append(f'The result "{name}" is {value:.0f} {unit}; the goal is {limit} {unit}.')
+        if value > limit:
+            missed.append(f"{subject.format(*board)} {value:.0f} {unit}; the goal is {limit} {unit}.")
     return "\n".join(lines), missed
