@@ -6,7 +6,7 @@ use certificate_rules::{
     MANAGED_LABEL_VALUE, SecretContent, SecretContents, TlsSecretName, WantedCertificate, is_managed_secret,
 };
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, Preconditions};
 
@@ -105,6 +105,26 @@ pub(crate) async fn read_contents(
     Ok(contents)
 }
 
+/// Leaves out the certificates whose Secret cannot be created, because its namespace is being deleted. The deletion can remove
+/// a Secret before its site, and an order would then use up a limit of the CA for nothing.
+pub(crate) async fn select_storable(
+    client: &ApiClient,
+    certificates: &[WantedCertificate],
+    contents: &SecretContents,
+) -> Result<Vec<WantedCertificate>, ApiError> {
+    let namespaces = ResourceApi::<Namespace>::all(client.clone());
+    let is_active = |namespace: Namespace| namespace.metadata.deletion_timestamp.is_none();
+    let mut storable = Vec::new();
+    for wanted in certificates {
+        if contents.get(&wanted.secret) != Some(&SecretContent::Missing)
+            || namespaces.get_opt(&wanted.secret.namespace).await?.is_some_and(is_active)
+        {
+            storable.push(wanted.clone());
+        }
+    }
+    Ok(storable)
+}
+
 pub(crate) async fn write_tls_secret(
     client: &ApiClient,
     name: &TlsSecretName,
@@ -139,5 +159,20 @@ mod tests {
         let result = write_tls_secret(&server.client(), &TlsSecretName::new("shop", "tls"), &chain).await;
         assert_eq!(result, Err(CertificateFailureCause::ForeignSecret.into()));
         assert_eq!(server.get(path), Some(stored));
+    }
+
+    #[tokio::test]
+    async fn certificate_is_storable_only_in_an_active_namespace() {
+        let server = FakeApiServer::new();
+        server.put("/api/v1/namespaces/active", json!({"metadata": {"name": "active"}}));
+        let metadata = json!({"name": "terminating", "deletionTimestamp": "2027-01-01T00:00:00Z"});
+        server.put("/api/v1/namespaces/terminating", json!({"metadata": metadata}));
+        let wanted = ["active", "terminating", "deleted"].map(|namespace| WantedCertificate {
+            secret: TlsSecretName::new(namespace, "tls"),
+            ..Default::default()
+        });
+        let contents = read_contents(&server.client(), &wanted).await.expect("the API answers");
+        let storable = select_storable(&server.client(), &wanted, &contents).await.expect("the API answers");
+        assert_eq!(storable, wanted[..1]);
     }
 }

@@ -1,11 +1,12 @@
-//! Renewals, changes of leader and restores.
+//! Renewals, changes of leader, restores and deletions.
 
 use certificate_rules::CertificateFailureCause;
 use k8s_openapi::api::core::v1::Secret;
+use serde_json::json;
 use tests::TestCluster;
 
 use super::internet::LabInternet;
-use super::sites::{apply_objects, site, wait_for_failure};
+use super::sites::{apply_objects, in_namespace, site, wait_for_failure, wait_until_listed};
 use crate::ingress::start_web_pod;
 use crate::network::stop_file::StopFile;
 
@@ -136,4 +137,25 @@ fn next_leader_continues_orders_and_back_off() {
         failed
     );
     internet.assert_orders(&["challenge", "finalize", "mistyped", "then"]);
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn deletion_of_a_namespace_causes_no_order() {
+    let cluster = &TestCluster::start("acme-delete", "--nodes 1");
+    let internet = LabInternet::start(cluster, "");
+    start_web_pod(cluster);
+    internet.enable("");
+    cluster.run(1, "kubectl create namespace blog");
+    // While a pod remains, the deletion of the namespace removes nothing else. The test can then delete the Secret first.
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "kept", "finalizers": ["example.test/keep"]},
+        "spec": {"schedulerName": "none", "containers": [{"name": "main", "image": "none"}]}});
+    apply_objects(cluster, &[pod, site("blog", &[])].map(|object| in_namespace(object, "blog")));
+    wait_until_listed(cluster, "blog.example.test", |entry| entry.renews_at.is_some());
+
+    cluster.run(1, "kubectl delete namespace blog --wait=false && kubectl -n blog delete secret blog-tls");
+    wait_until_listed(cluster, "blog.example.test", |entry| entry.renews_at.is_none());
+    apply_objects(cluster, &[site("then", &[])]);
+    internet.wait_for_certificate(1, "then");
+    internet.assert_orders(&["blog", "then"]);
 }

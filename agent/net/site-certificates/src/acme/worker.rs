@@ -16,7 +16,7 @@ use super::dns_records::remove_remaining_dns_records;
 use super::order::OrderAttempt;
 use super::record::AcmeRecordStore;
 use super::state::{AcmeInputs, AcmeProgress, read_clock};
-use crate::secrets::read_contents;
+use crate::secrets::{read_contents, select_storable};
 
 const STORAGE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -75,11 +75,16 @@ impl AcmeWorker {
             };
             // The inputs can still lack the certificate that the previous step has stored.
             let contents = read_contents(&self.client, &inputs.wanted).await?;
-            let step = store.machine.next_step(&inputs.policy, &inputs.wanted, &contents, read_clock());
+            let wanted = select_storable(&self.client, &inputs.wanted, &contents).await?;
+            let step = store.machine.next_step(&inputs.policy, &wanted, &contents, read_clock());
             self.progress.send_modify(|progress| progress.is_idle = matches!(step, AcmeStep::Wait(_)));
             store.save().await?;
             match step {
-                AcmeStep::Wait(delay) => {
+                AcmeStep::Wait(mut delay) => {
+                    if wanted.len() < inputs.wanted.len() {
+                        // A namespace can be created again so soon that the inputs do not change.
+                        delay = delay.min(STORAGE_RETRY_DELAY);
+                    }
                     if std::mem::take(&mut is_cleanup_due) {
                         self.clean_up(&mut store, &mut ca).await?;
                     }
