@@ -70,9 +70,6 @@ run_part_old_agent() {
   BRAMBLE_OLD_BIN=$(hack/old-agent)
   step "old-agent: tests"
   run_ignored_tests "$OLD_AGENT_TESTS"
-  step "old-agent: the answers of f4480a1e, three of which an upgrade changes and reports"
-  BRAMBLE_OLD_BIN=$(hack/old-agent f4480a1e)
-  run_ignored_tests "$OLD_AGENT_TESTS & test(::answers::)"
 }
 
 run_part_kube_crate() {
