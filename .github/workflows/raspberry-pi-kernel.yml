@@ -53,7 +53,7 @@ jobs:
       - name: Boot the image of the Pi 4
         run: |
           images=("$PWD"/out/bramble-rpi-4-*.img)
-          BRAMBLE_IMAGE=${images[0]} cargo test --locked -p qemu --test raspberry_pi_kernel -- --ignored --nocapture
+          BRAMBLE_IMAGE=${images[0]} cargo test --locked -p qemu --test cards -- --ignored --nocapture raspberry_pi_kernel::
       - name: Keep the locks and the log of the console
         if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v4

@@ -61,7 +61,7 @@ def measure_sizes() -> dict[str, float]:
 def measure_boots() -> dict[str, float]:
     """Runs two of the QEMU tests, which print these results."""
     command = ["cargo", "nextest", "run", "--locked", "-p", "qemu", "--run-ignored", "ignored-only", "--no-capture"]
-    output = run_command(*command, "-E", " + ".join(f"test(={name})" for name in BOOT_TESTS))
+    output = run_command(*command, "-E", " + ".join(f"test(=boot::{name})" for name in BOOT_TESTS))
     results = {name: float(value) for name, value in re.findall(r"^measured: (.*?)(?:, \w+)? = ([\d.]+)$", output, re.M)}
     login, ready = (results[f"virt: kernel start to {event}"] for event in ("login", "Node Ready"))
     return results | {"virt: Node Ready after login": ready - login}

@@ -126,7 +126,7 @@ use_clippy_driver() {
 }
 
 # Arguments of `cargo build`. Cargo only enables the features of dev-dependencies if it builds a test, so they name a small one.
-WITH_FEATURES_OF_TESTS=(--workspace --test boards)
+WITH_FEATURES_OF_TESTS=(--workspace --test cards)
 
 # build_host_program NAME: builds a program of the workspace for this machine, with the profile `dev`.
 build_host_program() {

@@ -41,7 +41,7 @@ fn use_pods(cluster: &TestCluster, round: usize) {
 }
 
 #[test]
-#[ignore = "measures time: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn no_task_blocks_a_shared_thread() {
     let cluster = &TestCluster::start_with_environment("polls", "--nodes 1", "BRAMBLE_MAX_POLL_MS=1");
     assert_no_task_is_logged_in_each_round(cluster, "task blocked a shared thread ");

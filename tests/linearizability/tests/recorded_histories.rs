@@ -26,7 +26,7 @@ fn histories_of_10_rounds_are_correct() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn histories_of_100_rounds_are_correct() {
     run_rounds("histories-full", 100);
 }

@@ -70,7 +70,7 @@ impl<'a> ReaderTerminal<'a> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn application_of_the_tutorial_survives_a_pulled_plug() {
     let [
         create,

@@ -13,7 +13,7 @@ use crate::state::settings::start_backup_server;
 const RUN: &str = "kube-config auto-backup run";
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failed_backups() { DrillCluster::start("drill-backups", "--nodes 1") } run_in_turn {
         gaps_in_backups => [ImagesNotSaved, HostPathNotSaved, NodeFilesNotSaved],
         hand_made_volume => [BackupFailed],
@@ -25,7 +25,7 @@ drills! {
     }
 
     // At this speed, a backup is overdue after 90 seconds.
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn missed_backups() {
         DrillCluster::start_with_environment("drill-overdue", "--nodes 1", "BRAMBLE_NOTIFY_SPEED=1440")
     } run_in_turn {

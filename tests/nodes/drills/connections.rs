@@ -5,7 +5,7 @@ use machine_monitor::{PhysicalTask, ProblemKind};
 use super::harness::{Application, DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn clients() { DrillCluster::start("drill-clients", "--nodes 1") } run_side_by_side {
         policy_blocks_server => [ConnectionsFail],
         server_is_scaled_down => [ConnectionsFail],
@@ -22,7 +22,7 @@ drills! {
         policy_forgets_dns => [LookupsFail],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn links() { DrillCluster::start("drill-links", "--nodes 2") } run_in_turn {
         forward_firewall => [PodsUnreachable],
         wrong_mtu => [PodsUnreachable],

@@ -5,7 +5,7 @@ use machine_monitor::OwnerInput;
 use super::harness::{DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn damaged_data_directory() { DrillCluster::start("drill-files", "--nodes 1") } run_in_turn {
         lost_kubeconfig => [NodeFilesDamaged],
         lost_storage_keys => [StorageKeysLost],

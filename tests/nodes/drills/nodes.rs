@@ -12,36 +12,36 @@ drills! {
         majority_without_power => [NoLeader],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn unavailable_nodes() { DrillCluster::start("drill-nodes", "--nodes 2") } run_in_turn {
         forgotten_drain => [NodeCordoned],
         unplugged_cable => [NodeLost],
         removed_node => [NodeLost],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn moved_volumes() { DrillCluster::start("drill-moves", "--nodes 2 --disk 1G") } run_in_turn {
         full_disk => [DiskFull],
         volume_on_wrong_node => [PodsFail],
         lasting_drain => [NodeCordoned],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn one_of_three_cards_dies() { DrillCluster::start("drill-dead-card", "--nodes 3") } run_in_turn {
         dead_card => [NodeLost, NoSpareVoter],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn removed_nodes() { DrillCluster::start("drill-removed", "--nodes 3") } run_in_turn {
         removed_node_returns => [MembershipLost],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn encrypted_pod_traffic() { DrillCluster::start("drill-encryption", "--nodes 2") } run_in_turn {
         encryption_fails => [PodEncryption],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn card_of_the_only_voter_dies() { DrillCluster::start("drill-dead-voter", "--nodes 2") } run_in_turn {
         dead_voter => [NoLeader],
     }

@@ -9,7 +9,7 @@ use super::harness::{DrillCluster, DrillRun, drills};
 const DEAD_URL: &str = "http://127.0.0.1:9/gone";
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn broken_notifications() { DrillCluster::start("drill-notify", "--nodes 1") } run_in_turn {
         damaged_secret => [NotificationSettingsInvalid],
         dead_heartbeat => [HeartbeatFailing],
@@ -75,7 +75,7 @@ fn dead_receiver(drill: &mut DrillRun<'_>) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn muting_and_history_outlast_a_restart_and_show_on_a_worker() {
     const ID: &str = "Pod/default/muted/PodsFail";
     let cluster = DrillCluster::start("drill-mute", "--nodes 2");

@@ -59,7 +59,7 @@ fn run_round(seed: u64) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn owner_repairs_random_pairs_of_faults() {
     let seed = number_from_environment("BRAMBLE_FAULT_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let seeds = seed..seed + number_from_environment("BRAMBLE_FAULT_ROUNDS").unwrap_or(DEFAULT_ROUNDS);

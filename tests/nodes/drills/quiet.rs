@@ -15,7 +15,7 @@ fn reboot(cluster: &DrillCluster, node: usize) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn rollouts_reboots_and_elections_send_nothing() {
     let cluster = DrillCluster::start_with_environment("drill-quiet", "--nodes 3", CLOCK);
     let mut drill = DrillRun::new(&cluster, "quiet", &[]);

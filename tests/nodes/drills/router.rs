@@ -10,7 +10,7 @@ use super::harness::{Application, DrillCluster, DrillRun, drills};
 use crate::state::settings::start_backup_server;
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn router_with_other_network() { DrillCluster::start("drill-router", "--nodes 1") } run_in_turn {
         network_of_services => [RangeOverlap],
         old_addresses => [FloatingAddressHolder, NoAddress],
@@ -124,7 +124,7 @@ fn wait_for_ranges(cluster: &TestCluster, pods: &str, services: &str, nodes: Ran
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn all_nodes_follow_new_ranges() {
     let cluster = &TestCluster::start("ranges", "--nodes 3 --dual-stack");
     cluster.wait_for_three_voters(1);
@@ -159,7 +159,7 @@ fn all_nodes_follow_new_ranges() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn nightly_backup_is_restored_in_the_network_of_services() {
     let cluster = &DrillCluster::start("ranges-nightly", "--nodes 1");
     let mut drill = DrillRun::new(cluster, "saved", &[]);

@@ -9,7 +9,7 @@ use crate::state::settings::patch_command;
 const CONFIG_FILE: &str = "/etc/bramble/config.toml";
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn slips_of_the_owner() { DrillCluster::start("drill-slips", "--nodes 1") } run_in_turn {
         deleted_claim_in_use => [DeletionPending],
         forgotten_restart => [SettingsNeedRestart],

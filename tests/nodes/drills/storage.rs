@@ -7,20 +7,20 @@ use machine_monitor::ProblemKind;
 use super::harness::{Application, DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failed_cards() { DrillCluster::start("drill-cards", "--nodes 3 --disk 1G") } run_in_turn {
         read_only_card_of_the_leader => [ReadOnlyDisk],
         automatic_rescue => [ReadOnlyDisk],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn faulty_nodes() { DrillCluster::start("drill-faulty", "--nodes 2 --disk 1G") } run_in_turn {
         pods_cannot_start => [PodStartFails],
         file_system_error => [FileSystemErrors],
         damaged_copy => [CopyDamaged],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn volumes_of_a_single_node() { DrillCluster::start("drill-volumes", "--nodes 1 --disk 1G") } run_in_turn {
         copy_without_node => [CopyHasNoNode],
         recreated_claim => [EarlierDataExists],

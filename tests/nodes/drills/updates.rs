@@ -12,7 +12,7 @@ const OLD_VERSION: &str = "0.0.9";
 const NEW_VERSION: &str = "0.1.0";
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failed_updates() {
         DrillCluster::start_with_settings("drill-updates", "--nodes 1", "update_index = \"/root/index.json\"")
     } run_in_turn {

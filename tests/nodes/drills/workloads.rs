@@ -13,7 +13,7 @@ drills! {
         wrong_selector => [NoEndpoints],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failing_workloads() { DrillCluster::start("drill-workloads", "--nodes 1") } run_side_by_side {
         wrong_liveness_probe => [PodsFail],
         occasional_crash => [PodsFail],

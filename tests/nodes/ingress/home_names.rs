@@ -28,7 +28,7 @@ fn wait_for_addresses(cluster: &TestCluster, host: &str, addresses: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn chromium_trusts_the_home_ca_only_for_home_names() {
     let cluster = &TestCluster::start("homeca", "--nodes 1");
     let on_device = |script: &str| cluster.run("lan", &device_script(cluster, script));
@@ -79,7 +79,7 @@ fn chromium_trusts_the_home_ca_only_for_home_names() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn name_of_a_site_follows_the_cluster_address_and_gives_way_to_other_machines() {
     let cluster = &TestCluster::start_with_environment("mdns", "--nodes 2", "BRAMBLE_NOTIFY_SPEED=20");
     let on_device = |script: &str| cluster.run("lan", &device_script(cluster, script));

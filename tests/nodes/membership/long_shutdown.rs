@@ -40,7 +40,7 @@ fn check_cluster_works(cluster: &TestCluster, name: &str) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_renews_its_certificates_after_400_days_without_power() {
     let cluster = TestCluster::not_started("long-shutdown");
     let clocks = NodeClocks::install(&cluster, NODES.len());

@@ -155,7 +155,7 @@ fn pods_and_nodes_resolve_names() {
 
 /// The node's only name server is a pod with its network, as in a home whose DHCP server names a Pi-hole.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn node_asks_its_router_while_its_own_dns_server_is_down() {
     let cluster = &TestCluster::start("own-dns", "--nodes 1");
     cluster.write_file("dns_server.py", DNS_SERVER);

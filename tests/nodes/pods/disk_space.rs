@@ -62,7 +62,7 @@ fn list_erased_volumes(cluster: &TestCluster) -> Vec<&'static str> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     let cluster = &TestCluster::start("disk-space", "--nodes 1 --disk 512M");
     let nas = format!("{}:8000", lan_address(cluster));
@@ -124,7 +124,7 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn a_move_a_copy_and_a_backup_file_make_room() {
     let cluster = &TestCluster::start("disk-space-volumes", "--nodes 2 --disk 512M");
     cluster.run(1, "kubectl cordon node2");

@@ -93,7 +93,7 @@ fn check_image_commands(cluster: &TestCluster) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pods_continue_with_their_images_after_a_power_cut_without_a_registry() {
     let cluster = &TestCluster::start("offline", "--nodes 1");
     let create_pod = |name: &str, secrets: Value| {

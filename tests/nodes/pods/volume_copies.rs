@@ -323,7 +323,7 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
 
 /// `PROPTEST_RNG_SEED` decides the faults.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn databases_survive_50_rounds_of_random_faults() {
     let cluster = start_databases("volume-faults");
     let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().expect("a number"));

@@ -59,7 +59,7 @@ const BOARDS_WITH_REQUIREMENTS: [BoardRequirements; 2] = [
 ];
 
 #[test]
-#[ignore = "bakes two images: hack/image rpi-3 first; hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn images_contain_the_files_that_the_firmware_needs() -> Result<()> {
     for requirements in BOARDS_WITH_REQUIREMENTS {
         let (_directory, image) = bake_for_board(requirements.board)?;

@@ -16,10 +16,9 @@ const IMAGER_FIRST_RUN_SCRIPT: &[u8] = b"#!/bin/bash\n\nset +e\n\n\
     /usr/lib/raspberrypi-sys-mods/imager_custom set_hostname node1\nelse\n   echo node1 >/etc/hostname\nfi\n   \
     /usr/lib/raspberrypi-sys-mods/imager_custom set_timezone 'Europe/Helsinki'\nexit 0\n";
 
-/// The only boot test that does not need `--full`: settings for the first boot, a master, a pod, and a
-/// reboot that stops pods first.
+/// Settings for the first boot, a master, a pod, and a reboot that stops pods first. `hack/test --card` runs this test, too.
 #[test]
-#[ignore = "boots an image in QEMU: hack/image rpi-3 first; hack/test does both"]
+#[ignore = "slow: hack/test --release"]
 fn smoke_virt_master_is_ready_after_reboot() -> Result<()> {
     let mut guest = Guest::new("smoke-virt", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n[labels]\nshelf = \"top\"\n")?;
@@ -162,19 +161,19 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn virt_master_runs_pod_and_reboots() -> Result<()> {
     check_master_pod_and_reboot("virt", "rpi-3", MachineType::Virt)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi3_master_runs_pod_and_reboots() -> Result<()> {
     check_master_pod_and_reboot("pi3", "rpi-3", MachineType::RaspberryPi)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi2_master_runs_pod_and_reboots() -> Result<()> {
     check_master_pod_and_reboot("pi2", "rpi-2", MachineType::RaspberryPi)
 }
@@ -182,7 +181,7 @@ fn pi2_master_runs_pod_and_reboots() -> Result<()> {
 /// On a new system, only mDNS, DHCP clients and the agent accept packets from the network. SSH is off, and no
 /// account has a password.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn new_system_has_no_open_ports_or_passwords() -> Result<()> {
     let mut guest = Guest::new("quiet", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     guest.power_on()?;
@@ -202,7 +201,7 @@ fn new_system_has_no_open_ports_or_passwords() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
     let mut guest = Guest::new("first-boot", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"hostname = \"node1\"\nrole = \"boss\"\n")?;
@@ -234,7 +233,7 @@ fn invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
 
 /// A master that loses power while it runs has to start again without help.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn master_recovers_from_power_loss() -> Result<()> {
     let mut guest = Guest::new("plug", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n")?;

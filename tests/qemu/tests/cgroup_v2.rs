@@ -6,7 +6,7 @@
 //! ```sh
 //! export BRAMBLE_GUEST_COMMAND='hack/up --bin $BRAMBLE_BIN && hack/down'
 //! export BRAMBLE_GUEST_TESTS='tests::shared, tests::nodes dns:: small_node'
-//! cargo nextest run --workspace --run-ignored only --no-capture -E 'package(qemu) & test(/^selected_/)'
+//! cargo nextest run --workspace --run-ignored only --no-capture -E 'package(qemu) & test(selected_command)'
 //! ```
 //!
 //! One of the variables is enough. `HostTest::find` describes the selectors between the commas.
@@ -36,9 +36,9 @@ const ENCRYPTION_TESTS: &[&str] = &[
 #[test]
 fn each_name_matches_a_test() -> Result<()> {
     HostTest::find(&[RUNTIME_TESTS, POD_TESTS, EVICTION_TESTS, CONNECTION_TESTS, ENCRYPTION_TESTS].concat())?;
-    let error = HostTest::find(&["qemu::cgroup_v2 each_name_matches x86_runtime"]).err();
+    let error = HostTest::find(&["qemu::cards each_name_matches x86_runtime"]).err();
     let message = error.map(|error| error.to_string());
-    assert_eq!(message.as_deref(), Some("qemu::cgroup_v2 has no test x86_runtime"), "that test is ignored");
+    assert_eq!(message.as_deref(), Some("qemu::cards has no test x86_runtime"), "that test is ignored");
     Ok(())
 }
 
@@ -48,31 +48,31 @@ fn run_in_guest(guest_name: &str, selectors: &[&str]) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_runtime_limits_resources_and_devices() -> Result<()> {
     run_in_guest("cgroup-v2-runtime", RUNTIME_TESTS)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_pods_have_their_limits_and_devices() -> Result<()> {
     run_in_guest("cgroup-v2-pods", POD_TESTS)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_nodes_evict_pods_under_pressure() -> Result<()> {
     run_in_guest("cgroup-v2-eviction", EVICTION_TESTS)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_nodes_connect_pods_to_endpoints_directly() -> Result<()> {
     run_in_guest("cgroup-v2-connect", CONNECTION_TESTS)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_nodes_encrypt_the_traffic_of_pods() -> Result<()> {
     run_in_guest("encryption", ENCRYPTION_TESTS)
 }

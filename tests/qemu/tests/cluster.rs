@@ -36,8 +36,8 @@ fn command_to_find_ready_node(name: &str) -> String {
 /// The test of continuous integration for what only a card has: its boot, systemd and cgroup v2. Under emulation each
 /// start of kubectl takes seconds, so the test polls the volume's file instead of the API.
 #[test]
-#[ignore = "boots an image in QEMU: hack/image qemu-x86_64 first; hack/test --ci does both"]
-fn x86_cluster_runs_a_limited_pod_and_keeps_its_volume_across_a_reboot() -> Result<()> {
+#[ignore = "slow: hack/test --ci"]
+fn x86_smoke_cluster_keeps_a_limited_pod_and_its_volume_across_a_reboot() -> Result<()> {
     let switch = VirtualSwitch::new()?;
     let mut master = create_node(&switch, X86_BOARD, 1, "master")?;
     let mut worker = create_node(&switch, X86_BOARD, 2, "worker 10.9.0.1")?;
@@ -88,7 +88,7 @@ fn check_needs_of_home_applications(master: &mut Guest) -> Result<()> {
 /// A kernel with `emergency_ro` can still read the volume, which then moves. Linux 6.12 shuts the file system down, and the
 /// volume continues from its copy.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_failed_card_gives_up_its_pod_and_its_volume() -> Result<()> {
     let switch = VirtualSwitch::new()?;
     // Other numbers than in the test above give the guests their own files.
@@ -179,7 +179,7 @@ fn wait_for_line_of_this_boot(worker: &mut Guest) -> Result<String> {
 /// A node needs only the master's address to join. The cluster has to detect and survive a lost connection,
 /// and to work over a bad one.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn two_cards_with_one_secret_form_a_cluster() -> Result<()> {
     let switch = VirtualSwitch::new()?;
     let mut master = create_node(&switch, "rpi-3", 1, "master")?;

@@ -13,7 +13,7 @@ const READ_STATUS_PAGE: &str =
     r"(exec 3<>/dev/tcp/127.0.0.1/8080 && printf 'GET / HTTP/1.0\r\n\r\n' >&3 && cat <&3)";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_data_moves_to_a_usb_disk_and_back() -> Result<()> {
     let mut guest = Guest::new("data-disk", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n[data_disk]\ndevice = \"/dev/sda\"\n")?;

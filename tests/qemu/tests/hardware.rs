@@ -12,7 +12,7 @@ const REPORT_FILE: &str = "bramble-problem.txt";
 
 /// One boot serves all checks, because it takes most of the time.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     let mut guest = Guest::new("x86-hardware", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     let serial_line = guest.add_usb_serial_adapter()?;
@@ -151,7 +151,7 @@ fn check_failing_agent_is_reported(guest: &mut Guest) -> Result<()> {
 
 /// QEMU's firmware always answers that there is no alarm. Without an answer, reading the file would fail.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn power_module_of_a_pi_asks_the_firmware() -> Result<()> {
     for board in ["rpi-2", "rpi-3"] {
         let mut guest =

@@ -9,7 +9,7 @@ use qemu::{Guest, GuestNetwork, MachineType};
 const USB_BOOT_MODE: u32 = 4;
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi4_boots_and_starts_the_agent() -> Result<()> {
     let mut guest = Guest::new("pi4", "rpi-4", MachineType::RaspberryPi, GuestNetwork::UserMode)?;
     guest.power_on()?;
@@ -25,7 +25,7 @@ fn pi4_boots_and_starts_the_agent() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi4_that_booted_from_usb_ignores_an_sd_card_of_the_same_image() -> Result<()> {
     let mut guest = Guest::new("pi4-usb", "rpi-4", MachineType::RaspberryPi, GuestNetwork::UserMode)?;
     let usb_disk = guest.card.copy_card()?;

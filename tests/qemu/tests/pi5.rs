@@ -15,7 +15,7 @@ const C1_TREE: &str = "bcm2712-rpi-5-b.dtb";
 const D0_TREE: &str = "bcm2712-d-rpi-5-b.dtb";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     let disk = SdCard::for_board(BOARD)?;
     let mut guest = guest_without_card("pi5-nvme")?;
@@ -74,7 +74,7 @@ fn boot_from(guest: &mut Guest, root_device: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs an image: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi5_boot_files_suit_both_steppings_and_old_bootloaders() -> Result<()> {
     let card = SdCard::for_board(BOARD)?;
     let config = String::from_utf8(card.read_boot_file("config.txt")?)?;

@@ -137,7 +137,7 @@ fn boot_after_power_cut(guest: &mut Guest, slots: &[Slot], wait_for_shell: bool)
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn power_cut_during_upgrade_leaves_a_bootable_system() -> Result<()> {
     let seed: u64 = std::env::var("PROPTEST_RNG_SEED")?.parse()?;
     println!("PROPTEST_RNG_SEED={seed}");

@@ -158,7 +158,7 @@ fn run_step<T>(name: &str, guest: &mut Guest, step: impl FnOnce(&mut Guest) -> R
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn released_cards_form_a_cluster_move_their_data_and_upgrade() -> Result<()> {
     let scratch = tempfile::tempdir_in(releases_directory()).context("run tests/qemu/build-releases")?;
     let (_server, port) = ReleaseServer::start()?;

@@ -76,7 +76,7 @@ fn run_ssh(guest: &Guest, options: &[&str], command: &str) -> Result<Output> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn settings_and_layer_take_effect() -> Result<()> {
     let (directory, image) = qemu::bake_with_layer("layer")?;
     let (key, public_key) = create_ssh_key(directory.path())?;
@@ -103,7 +103,7 @@ fn settings_and_layer_take_effect() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
     let mut guest = Guest::new("x86-settings", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     let server = FileServer::start(guest.card.update_bundle()?)?;

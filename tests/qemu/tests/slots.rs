@@ -41,7 +41,7 @@ fn check_fallback_to_slot_a(mut guest: Guest) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn healthy_system_on_trial_is_kept() -> Result<()> {
     let mut guest = guest_with_staged_update("trial-good")?;
     guest.power_on()?;
@@ -56,7 +56,7 @@ fn healthy_system_on_trial_is_kept() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn damaged_system_falls_back_after_three_tries() -> Result<()> {
     let guest = guest_with_staged_update("trial-broken")?;
     guest.card.damage_root(Slot::B)?;
@@ -64,7 +64,7 @@ fn damaged_system_falls_back_after_three_tries() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn hanging_system_falls_back_after_three_tries() -> Result<()> {
     let guest = guest_with_staged_update("trial-hang")?;
     let cmdline = String::from_utf8(guest.card.read_boot_file("slot-b/cmdline.txt")?)?;
@@ -89,7 +89,7 @@ fn read_boot_text(guest: &Guest, name: &str) -> Result<String> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_update_that_finds_no_disk_is_rolled_back() -> Result<()> {
     let mut guest = guest_with_tryboot_update("tryboot-no-disk", X86_BOARD, MachineType::Virt)?;
     let config = read_boot_text(&guest, "config.txt")?;
@@ -115,7 +115,7 @@ fn x86_update_that_finds_no_disk_is_rolled_back() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_update_gets_its_trial_if_the_firmware_ignores_tryboot() -> Result<()> {
     let mut guest = guest_with_tryboot_update("tryboot-ignored", X86_BOARD, MachineType::Virt)?;
     guest.ignore_tryboot();
@@ -128,7 +128,7 @@ fn x86_update_gets_its_trial_if_the_firmware_ignores_tryboot() -> Result<()> {
 
 /// The module has to be in the initramfs, and has to reach QEMU's model of the firmware's mailbox.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pi_3_passes_the_tryboot_flag_to_its_firmware() -> Result<()> {
     let mut guest = guest_with_tryboot_update("tryboot-pi-3", "rpi-3", MachineType::RaspberryPi)?;
     guest.power_on()?;
@@ -136,7 +136,7 @@ fn pi_3_passes_the_tryboot_flag_to_its_firmware() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_healthy_update_brings_its_settings_to_config_txt() -> Result<()> {
     let mut guest = guest_with_tryboot_update("tryboot-healthy", X86_BOARD, MachineType::Virt)?;
     let settings = read_boot_text(&guest, "slot-b/config-block.txt")? + "gpu_mem=48\n";

@@ -26,7 +26,7 @@ fn running_slot(guest: &mut Guest) -> Result<String> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn upgrade_is_kept_when_the_agent_is_healthy() -> Result<()> {
     let mut guest = Guest::new("upgrade", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     let server = FileServer::start(guest.card.update_bundle()?)?;
@@ -127,7 +127,7 @@ fn write_gaps(times: &str) -> Result<(u64, u64)> {
 /// The first upgrade fails on one node, which must stop it before it changes another node. The second one
 /// drains and upgrades the nodes one after the other, while a majority keeps running. No data may be lost.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_is_upgraded_node_by_node() -> Result<()> {
     let switch = VirtualSwitch::with_host()?;
     let mut master = create_node(&switch, "rpi-3", 1, MASTER_ROLE)?;
@@ -222,7 +222,7 @@ fn index_with_bundle(version: &str, url: &str) -> String {
 
 /// The index and the bundle are files of the master, from which the worker has to fetch its update.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     let switch = VirtualSwitch::with_host()?;
     let settings = format!("{MASTER_ROLE}\nupdate_index = \"/root/update-index.json\"");
@@ -324,7 +324,7 @@ fn wait_until_slot_b_is_good(guest: &mut Guest) -> Result<()> {
 /// The only voter directs the update, and has to finish it after its own reboot. A nightly backup to the worker's disk is
 /// running when the window opens.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     const SHOW_WINDOW: &str = "kube-config upgrade --window";
     let switch = VirtualSwitch::with_host()?;
@@ -409,7 +409,7 @@ const FAIL_HEALTH_CHECK: &str = "mkdir -p /etc/systemd/system/bramble-commit.ser
     >/etc/systemd/system/bramble-commit.service.d/fail.conf";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_rollback_keeps_the_reason_and_the_log() -> Result<()> {
     let mut guest = Guest::new("upgrade-rollback-log", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.copy_slot_a_to_b()?;

@@ -9,7 +9,7 @@ const DESCRIBE_NODE: &str =
     "kubectl describe pvc,pods | tail -n 30; journalctl -b -u bramble --no-pager | tail -n 30";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_sizes_of_volumes_are_enforced() -> Result<()> {
     let mut guest = Guest::new("volume-sizes", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n")?;

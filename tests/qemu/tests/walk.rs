@@ -56,7 +56,7 @@ fn write_cards(lines: &[String], directory: &Path, registry: &ImageRegistry) -> 
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn documented_installation_works() -> Result<()> {
     let blocks = documented_command_blocks()?;
     // tests/install/fresh-container runs the first block.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 const PROBLEM_FILE: &str = "bramble-problem.txt";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_master_uses_usb_devices_and_network_storage() -> Result<()> {
     let mut guest = Guest::new("x86", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n")?;
@@ -121,7 +121,7 @@ fn check_nfs_volume(guest: &mut Guest) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_csi_driver_mounts_shares_again_after_a_power_cut() -> Result<()> {
     let (_directory, image) = qemu::bake_x86_with_storage_layer()?;
     let card = SdCard::from_image(image)?;
@@ -233,7 +233,7 @@ fn read_report_of_failed_boot(guest: &mut Guest) -> Result<String> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_failed_boot_leaves_its_reason_on_the_boot_partition() -> Result<()> {
     let mut guest = Guest::new("x86-failure", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     // This fails at the last step of `/init`, when the boot partition is mounted read-only.

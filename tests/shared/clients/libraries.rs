@@ -51,7 +51,7 @@ fn documented_client_library_examples_work() {
 }
 
 #[test]
-#[ignore = "needs the program in tests/clients/rust, which `hack/test --full` builds"]
+#[ignore = "slow: hack/test --release"]
 fn documented_examples_of_the_kube_crate_work() {
     let program = std::env::var_os("BRAMBLE_KUBE_EXAMPLES").expect("BRAMBLE_KUBE_EXAMPLES names the program");
     let cluster = TestCluster::shared("kube-crate", "");

@@ -5,7 +5,7 @@ use machine_monitor::ProblemKind;
 use crate::drills::harness::{DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn writers_of_a_card() { start_node_with_card() } run_in_turn {
         writing_pod => [CardWearsOut],
         logging_pod => [CardWearsOut],

@@ -13,7 +13,7 @@ use crate::ingress::public_names::sites::{wait_for_failure, wait_until_listed};
 const RATE_LIMIT_SECONDS: u64 = 90;
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failed_orders() { start_cluster() } run_in_turn {
         port_not_forwarded => [CertificateNotIssued],
         name_points_elsewhere => [CertificateNotIssued],

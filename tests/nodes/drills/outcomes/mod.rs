@@ -11,7 +11,7 @@ use super::harness::{Application, DrillCluster, DrillRun, drills};
 use crate::network::dns::{DNS_SERVER, start_upstream_server};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn sites_and_ports() { DrillCluster::start("drill-sites", "--nodes 1") } run_side_by_side {
         server_errors => [RequestsFail],
         server_stops_listening => [TargetPortClosed],
@@ -21,7 +21,7 @@ drills! {
         expiring_certificate => [CertificateExpiresSoon],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn objects_and_files() { DrillCluster::start("drill-objects", "--nodes 1 --disk 1G") } run_side_by_side {
         missing_chart => [ResourceNotReady],
         forgotten_finalizer => [StaysTerminating],
@@ -33,7 +33,7 @@ drills! {
         volume_fills_up => [VolumeFillsUp],
     }
 
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn agents_and_paths() { DrillCluster::start("drill-paths", "--nodes 2") } run_in_turn {
         firewall_between_pods => [PodsUnreachable],
         policy_blocks_site => [RequestsFail],

@@ -3,7 +3,7 @@
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn failing_pages() { DrillCluster::start("drill-pages", "--nodes 1") } run_side_by_side {
         missing_start_page => [RequestsFail],
         redirect_loop => [RequestsFail],

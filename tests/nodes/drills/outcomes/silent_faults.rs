@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
 
 drills! {
-    #[ignore = "slow: hack/test --full"]
+    #[ignore = "slow: hack/test --release"]
     fn mounts_and_settings() { DrillCluster::start("drill-silent", "--nodes 1") } run_side_by_side {
         deleted_volume_directory => [MountFails],
         read_only_host_path => [MountFails],

@@ -42,7 +42,7 @@ async fn start_mocks(address: IpAddr) -> (MockCloudflare, MockDuckDns, MockNameS
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cloudflare_and_duckdns_validate_wildcards() {
     let cluster = &TestCluster::start("acme-api", "--nodes 1");
     let runtime = start_lan_runtime(cluster);

@@ -61,7 +61,7 @@ spec: {secretName: declared-tls, dnsNames: [declared.example.test], issuerRef: {
 ";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn only_entitled_sites_get_certificates() {
     let cluster = &TestCluster::start("acme-sites", "--nodes 2");
     let internet = LabInternet::start(cluster, "");

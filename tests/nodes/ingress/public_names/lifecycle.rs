@@ -37,7 +37,7 @@ print(len(serials))
 ";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn certificates_outlast_renewals_and_a_restore() {
     let cluster = &TestCluster::start("acme-renew", "--nodes 1");
     let internet = LabInternet::start(cluster, "");
@@ -103,7 +103,7 @@ fn check_restore(internet: LabInternet<'_>, serial: &str) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn next_leader_continues_orders_and_back_off() {
     let cluster = &TestCluster::start("acme-leader", "--nodes 3");
     let internet = LabInternet::start(cluster, "");
@@ -140,7 +140,7 @@ fn next_leader_continues_orders_and_back_off() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn deletion_of_a_namespace_causes_no_order() {
     let cluster = &TestCluster::start("acme-delete", "--nodes 1");
     let internet = LabInternet::start(cluster, "");

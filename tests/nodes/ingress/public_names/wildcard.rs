@@ -7,7 +7,7 @@ use super::internet::{LabInternet, RESOLVER, rfc2136_options};
 use super::sites::{CLUSTER_ISSUER, apply_objects, in_namespace, secret_names, site, wait_for_failure};
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn wildcard_serves_sites_that_the_ca_cannot_reach() {
     let cluster = &TestCluster::start("acme-dns", "--nodes 1");
     let internet = LabInternet::start(cluster, "--external-account");

@@ -261,7 +261,7 @@ fn memory_and_files_are_freed_after_connections() {
 }
 
 #[test]
-#[ignore = "takes several minutes"]
+#[ignore = "slow: hack/test --release"]
 fn memory_and_files_are_freed_after_a_million_connections() {
     let cluster = &TestCluster::start("soak-million", "--nodes 1");
     let cluster_ip = start_echo_server(cluster);

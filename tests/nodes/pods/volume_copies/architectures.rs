@@ -14,7 +14,7 @@ const IMAGE: &str = "bramble/arm-only";
 
 /// Node 2 stands for an ARM board: it has that label, and a loaded image with the name of an image for ARM.
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn new_volume_moves_to_a_node_with_the_architecture_of_the_image() {
     let cluster = &TestCluster::start("architectures", "--nodes 2");
     cluster.wait_for_ready_nodes(1, 2);

@@ -111,7 +111,7 @@ fn backups_continue_after_power_cuts() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn failures_are_problems_until_a_backup_succeeds() {
     let (cluster, disk, _) = start_site("backup-faults");
     let cluster = &cluster;
@@ -159,7 +159,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn backup_from_the_future_makes_the_user_choose() {
     let (cluster, disk, key) = &start_site("backup-future");
     add_snapshots(cluster, disk, "2200-01-01", "bramble,state bramble,claim=default/site,volume=pvc-1");
@@ -178,7 +178,7 @@ fn backup_from_the_future_makes_the_user_choose() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn repository_on_the_card_is_restored_and_gets_no_new_backups() {
     let (cluster, disk, key) = &start_site("backup-card");
     let enable_changed_key = |edit: &str| {
@@ -200,7 +200,7 @@ fn repository_on_the_card_is_restored_and_gets_no_new_backups() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn old_files_are_read_in_place_and_again_if_they_change() {
     let (cluster, disk, _) = &start_site("backup-resting");
     cluster.run(2, &format!("cd {SITE_FILES} && mkdir old && head -c 9M /dev/urandom | tee old/video >table && ln -s video old/link"));

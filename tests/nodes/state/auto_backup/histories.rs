@@ -20,7 +20,7 @@ fn enable_backups(cluster: &TestCluster) -> (LanServer, String) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn rehearsal_keeps_its_backups_apart() {
     let cluster = &TestCluster::start("backup-twin", "--nodes 2 --no-enable");
     cluster.run(1, "mkdir -p /var/ssd && kube-config enable-master");
@@ -52,7 +52,7 @@ fn rehearsal_keeps_its_backups_apart() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn old_cards_make_no_backups_after_a_restore() {
     let cluster = &TestCluster::start("backup-old", "--nodes 3");
     cluster.wait_for_three_voters(1);

@@ -40,7 +40,7 @@ fn run_stock_restic(cluster: &TestCluster, arguments: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn repair_stores_damaged_data_again() {
     let cluster = &start_site("backup-repair", "head -c 2M /dev/urandom >video");
     let _server = start_server(cluster, "");
@@ -67,7 +67,7 @@ fn repair_stores_damaged_data_again() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn backup_that_has_lost_a_file_names_it_and_returns_the_others() {
     let cluster = &start_site("backup-losses", "true");
     let _server = start_server(cluster, "");
@@ -89,7 +89,7 @@ fn backup_that_has_lost_a_file_names_it_and_returns_the_others() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn directories_cost_no_requests_and_may_exceed_the_cache() {
     let cluster = &start_site(
         "backup-requests",
@@ -120,7 +120,7 @@ fn directories_cost_no_requests_and_may_exceed_the_cache() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn check_frees_a_server_that_refuses_even_a_lock() {
     let cluster = &start_site("backup-full", "true");
     run_on_server(cluster, "mkdir nas");
@@ -144,7 +144,7 @@ fn check_frees_a_server_that_refuses_even_a_lock() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_returns_from_an_append_only_server_with_a_private_ca() {
     let cluster = &start_site("backup-append", "head -c 12M /dev/urandom >video");
     let create_certificate = format!(

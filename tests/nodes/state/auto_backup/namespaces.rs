@@ -66,7 +66,7 @@ fn deleted_namespace_returns_with_its_release_and_its_password() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn restore_of_a_running_namespace_survives_a_power_cut_and_can_be_undone() {
     let cluster = &TestCluster::start("namespace-undo", "--nodes 2");
     let first = &install_revision(cluster, 1);
@@ -107,7 +107,7 @@ fn restore_of_a_running_namespace_survives_a_power_cut_and_can_be_undone() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn objects_return_in_spite_of_conflicts_and_can_be_read_on_a_new_card() {
     let cluster = &TestCluster::start("namespace-objects", "--nodes 1");
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
@@ -157,7 +157,7 @@ fn objects_return_in_spite_of_conflicts_and_can_be_read_on_a_new_card() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn pod_finds_the_files_of_its_erased_hand_made_volume() {
     let cluster = &TestCluster::start("namespace-host-path", "--nodes 1");
     let (modes, size) = (json!(["ReadWriteOnce"]), json!({"storage": "1Gi"}));

@@ -92,7 +92,7 @@ fn unsaved_data_is_named_and_its_pods_wait_for_the_owner() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn files_labels_images_and_hand_made_volumes_return() {
     let cluster = &TestCluster::start("node-data", "--nodes 2");
     let (_server, enable) = start_server(cluster);

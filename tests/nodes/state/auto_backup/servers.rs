@@ -23,7 +23,7 @@ fn assert_key_alone_restores(cluster: &TestCluster, key: &str) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_of_one_node_returns_from_an_sftp_server() {
     let cluster = &start_site_on_only_node("backup-sftp", 2);
     let start_server = "rm -f /root/host-key; ssh-keygen -q -t ed25519 -N '' -f /root/host-key && \
@@ -50,7 +50,7 @@ fn cluster_of_one_node_returns_from_an_sftp_server() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_of_one_node_returns_from_a_rest_server_with_a_password() {
     let cluster = &start_site_on_only_node("backup-rest", 1);
     let (nas, password) = (format!("{}:8000", lan_address(cluster)), "s3cret %41/@:#ä");
@@ -70,7 +70,7 @@ fn cluster_of_one_node_returns_from_a_rest_server_with_a_password() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn cluster_of_one_node_returns_from_an_s3_server() {
     let cluster = &start_site_on_only_node("backup-s3", 1);
     let (address, directory) = (lan_address(cluster), cluster.host_directory());

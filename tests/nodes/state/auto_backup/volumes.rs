@@ -49,7 +49,7 @@ fn a_flipped_bit_costs_one_file_of_a_restored_directory() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn a_path_returns_and_the_rest_of_the_volume_stays() {
     let cluster = &TestCluster::start("restore-path", "--nodes 1");
     deploy_site(cluster);
@@ -81,7 +81,7 @@ fn a_path_returns_and_the_rest_of_the_volume_stays() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn a_volume_that_does_not_fit_twice_returns_in_spite_of_a_power_cut() {
     let cluster = &TestCluster::start("restore-in-place", "--nodes 1 --disk 300M");
     deploy_site(cluster);
@@ -137,7 +137,7 @@ fn a_volume_that_does_not_fit_twice_returns_in_spite_of_a_power_cut() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn the_claims_of_a_pod_end_up_on_one_node_in_each_order() {
     let cluster = &TestCluster::start("restore-together", "--nodes 3");
     cluster.wait_for_three_voters(1);

@@ -93,7 +93,7 @@ fn restore_scheduled_backup(card: &mut Guest, new_card: &mut Guest) -> Result<()
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_new_card_restores_from_nfs() -> Result<()> {
     let home = HomeNetwork::new("nfs")?;
     let ((card, nas), new_card) = (&mut home.start_master_and_nas()?, &mut home.create_new_card()?);
@@ -106,7 +106,7 @@ fn x86_new_card_restores_from_nfs() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_new_card_restores_from_smb_and_fstab_waits_for_the_nas() -> Result<()> {
     let home = HomeNetwork::new("smb")?;
     let (card, _nas) = &mut home.start_master_and_nas()?;
@@ -134,7 +134,7 @@ const WRITE_TO_DISK: &str = "mount -m -t ntfs3 /dev/sda2 /mnt/2 && mount -m /dev
     echo photo | tee /mnt/{2,3,4}/photo && sync && touch /mnt/{2,3,4}/new && sync /mnt/{2,3,4}/new /dev/sda[234]";
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_new_card_restores_from_ntfs() -> Result<()> {
     let home = HomeNetwork::new("ntfs")?;
     let (card, new_card) = (&mut home.create_master()?, &mut home.create_new_card()?);

@@ -5,7 +5,7 @@ use qemu::guest_checks::{MINUTE, enable_master, load_hello_image, wait_for_netwo
 use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn x86_card_compresses_idle_pods_and_evicts_a_leak() -> Result<()> {
     let mut guest = Guest::new("x86-memory", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     // With 1 GB, a development build is too large to lock its code, and would stall where a release does not.

@@ -10,15 +10,15 @@ use anyhow::{Result, ensure};
 use image_builder::inspect::CardContent;
 use qemu::{SdCard, X86_BOARD};
 
-use crate::commands::{programs_in_messages, programs_in_page};
+use self::commands::{programs_in_messages, programs_in_page};
 
 /// The `PATH` of a card's `/etc/profile`.
 const PROGRAM_DIRECTORIES: [&str; 4] = ["usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin"];
 const SHELL_BUILTINS: [&str; 5] = ["cd", "export", "read", "set", "source"];
 
 #[test]
-#[ignore = "reads an image: hack/image qemu-x86_64 first; hack/test --ci"]
-fn x86_card_has_the_programs_of_the_manual() -> Result<()> {
+#[ignore = "slow: hack/test --ci"]
+fn x86_smoke_card_has_the_programs_of_the_manual() -> Result<()> {
     let root = CardContent::read_image(SdCard::for_board(X86_BOARD)?.source_image())?.root;
     let is_on_card = |program: &str| match program.strip_prefix('/') {
         Some(path) => root.read_file(path).is_some(),
