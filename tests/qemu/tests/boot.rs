@@ -7,7 +7,7 @@ use qemu::guest_checks::{
     MINUTE, boot_times, check_pod_with_loaded_image, check_system_is_healthy, enable_master,
     print_measurement, used_memory, wait_for_network,
 };
-use qemu::{Guest, GuestNetwork, MachineType};
+use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
 use serde_json::json;
 
 /// The script that Raspberry Pi Imager writes to a card.
@@ -121,9 +121,8 @@ fn check_shell_of_card(guest: &mut Guest) -> Result<()> {
 
 /// Repeats the steps of a talk about Kubernetes on Raspberry Pis in 2016: `enable-master`, a pod from a
 /// loaded image, and a reboot.
-fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) -> Result<()> {
-    let is_raspberry_pi = machine == MachineType::RaspberryPi;
-    let mut guest = Guest::new(name, board, machine, GuestNetwork::UserMode)?;
+fn check_master_pod_and_reboot(name: &str, board: &str) -> Result<()> {
+    let mut guest = Guest::new(name, board, MachineType::RaspberryPi, GuestNetwork::UserMode)?;
     if board == "rpi-2" {
         // QEMU runs no firmware that reads `gpu_mem=32`, and would give 64 MiB to the GPU.
         guest.add_qemu_arguments(&["-global", "bcm2835-fb.vcram-size=0x2000000"]);
@@ -133,9 +132,7 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     check_system_is_healthy(&mut guest)?;
     let idle_memory = used_memory(&mut guest)?.total;
     print_measurement(&format!("{board}: idle memory of the whole system, MB"), idle_memory);
-    // The memory limits apply to the Raspberry Pi only, because QEMU's `virt` machine needs different
-    // drivers.
-    assert!(!is_raspberry_pi || idle_memory <= 100.0, "the idle system uses {idle_memory} MB");
+    assert!(idle_memory <= 100.0, "the idle system uses {idle_memory} MB");
     wait_for_network(&mut guest)?;
     enable_master(&mut guest)?;
     if board == "rpi-2" {
@@ -152,7 +149,7 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
     assert!(code > 0.0, "the agent has not locked its code");
     // Code that is not locked counts as available memory. `hack/bench image` has the goal for the sum.
     let other_memory = master_memory.total - code;
-    assert!(!is_raspberry_pi || other_memory <= 112.0, "the master uses {other_memory} MB besides its code");
+    assert!(other_memory <= 112.0, "the master uses {other_memory} MB besides its code");
     guest.reboot()?;
     guest.wait_for_output("kubectl get nodes", " Ready ", 8 * MINUTE)?;
     guest.run_successfully("grep -q Bramble /var/log/bramble/system.log", MINUTE)?;
@@ -162,20 +159,14 @@ fn check_master_pod_and_reboot(name: &str, board: &str, machine: MachineType) ->
 
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn virt_master_runs_pod_and_reboots() -> Result<()> {
-    check_master_pod_and_reboot("virt", "rpi-3", MachineType::Virt)
-}
-
-#[test]
-#[ignore = "slow: hack/test --release"]
 fn pi3_master_runs_pod_and_reboots() -> Result<()> {
-    check_master_pod_and_reboot("pi3", "rpi-3", MachineType::RaspberryPi)
+    check_master_pod_and_reboot("pi3", "rpi-3")
 }
 
 #[test]
 #[ignore = "slow: hack/test --release"]
 fn pi2_master_runs_pod_and_reboots() -> Result<()> {
-    check_master_pod_and_reboot("pi2", "rpi-2", MachineType::RaspberryPi)
+    check_master_pod_and_reboot("pi2", "rpi-2")
 }
 
 /// On a new system, only mDNS, DHCP clients and the agent accept packets from the network. SSH is off, and no
@@ -202,8 +193,8 @@ fn new_system_has_no_open_ports_or_passwords() -> Result<()> {
 
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
-    let mut guest = Guest::new("first-boot", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
+fn x86_invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
+    let mut guest = Guest::new("first-boot", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"hostname = \"node1\"\nrole = \"boss\"\n")?;
     guest.power_on()?;
     guest.wait_for_console_text("line 2: role: ", 5 * MINUTE)?;
@@ -234,8 +225,8 @@ fn invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
 /// A master that loses power while it runs has to start again without help.
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn master_recovers_from_power_loss() -> Result<()> {
-    let mut guest = Guest::new("plug", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
+fn x86_master_recovers_from_power_loss() -> Result<()> {
+    let mut guest = Guest::new("plug", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"role = \"master\"\n")?;
     guest.power_on()?;
     guest.wait_for_shell()?;

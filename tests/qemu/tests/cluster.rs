@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMORY_LIMIT: u64 = 48 << 20;
 
-fn create_node(switch: &VirtualSwitch, board: &str, node_number: u8, role: &str) -> Result<Guest> {
+fn create_node(switch: &VirtualSwitch, node_number: u8, role: &str) -> Result<Guest> {
     let name = format!("node{node_number}");
     let guest = Guest::new(
-        &format!("cluster-{board}-{name}"),
-        board,
+        &format!("cluster-{name}"),
+        X86_BOARD,
         MachineType::Virt,
         GuestNetwork::Switch(switch.socket_path(), node_number),
     )?;
@@ -39,8 +39,8 @@ fn command_to_find_ready_node(name: &str) -> String {
 #[ignore = "slow: hack/test --ci"]
 fn x86_smoke_cluster_keeps_a_limited_pod_and_its_volume_across_a_reboot() -> Result<()> {
     let switch = VirtualSwitch::new()?;
-    let mut master = create_node(&switch, X86_BOARD, 1, "master")?;
-    let mut worker = create_node(&switch, X86_BOARD, 2, "worker 10.9.0.1")?;
+    let mut master = create_node(&switch, 1, "master")?;
+    let mut worker = create_node(&switch, 2, "worker 10.9.0.1")?;
     let result = check_pod_across_reboot(&mut master, &mut worker);
     let journal = "journalctl -b -u bramble --no-pager | tail -n 30";
     let result = with_output_on_error(result, &mut worker, journal);
@@ -92,8 +92,8 @@ fn check_needs_of_home_applications(master: &mut Guest) -> Result<()> {
 fn x86_failed_card_gives_up_its_pod_and_its_volume() -> Result<()> {
     let switch = VirtualSwitch::new()?;
     // Other numbers than in the test above give the guests their own files.
-    let mut master = create_node(&switch, X86_BOARD, 3, "master")?;
-    let mut worker = create_node(&switch, X86_BOARD, 4, "worker 10.9.0.3")?;
+    let mut master = create_node(&switch, 3, "master")?;
+    let mut worker = create_node(&switch, 4, "worker 10.9.0.3")?;
     let result = check_failed_card(&mut master, &mut worker);
     let result = with_output_on_error(
         result,
@@ -180,10 +180,10 @@ fn wait_for_line_of_this_boot(worker: &mut Guest) -> Result<String> {
 /// and to work over a bad one.
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn two_cards_with_one_secret_form_a_cluster() -> Result<()> {
+fn x86_cluster_survives_a_lost_and_a_bad_connection() -> Result<()> {
     let switch = VirtualSwitch::new()?;
-    let mut master = create_node(&switch, "rpi-3", 1, "master")?;
-    let mut worker = create_node(&switch, "rpi-3", 2, "worker 10.9.0.1")?;
+    let mut master = create_node(&switch, 1, "master")?;
+    let mut worker = create_node(&switch, 2, "worker 10.9.0.1")?;
     master.power_on()?;
     worker.power_on()?;
     println!("a shell after {:?}", master.wait_for_shell()?);

@@ -42,21 +42,6 @@ fn check_fallback_to_slot_a(mut guest: Guest) -> Result<()> {
 
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn healthy_system_on_trial_is_kept() -> Result<()> {
-    let mut guest = guest_with_staged_update("trial-good")?;
-    guest.power_on()?;
-    guest.wait_for_shell()?;
-    guest.run_successfully("grep bramble.slot=b /proc/cmdline", MINUTE)?;
-    guest.wait_for_output("systemctl is-active bramble-commit.service", "active", 4 * MINUTE)?;
-    check_system_is_healthy(&mut guest)?;
-    guest.power_off();
-    let state = guest.card.boot_state()?.unwrap_or(BootState::new(Slot::A));
-    assert_eq!((state.good, state.spare), (Slot::B, SpareSlot::Complete));
-    Ok(())
-}
-
-#[test]
-#[ignore = "slow: hack/test --release"]
 fn damaged_system_falls_back_after_three_tries() -> Result<()> {
     let guest = guest_with_staged_update("trial-broken")?;
     guest.card.damage_root(Slot::B)?;

@@ -70,10 +70,10 @@ fn upgrade_is_kept_when_the_agent_is_healthy() -> Result<()> {
 }
 
 /// Creates a card whose `bramble.toml` has these top-level `settings`, too.
-fn create_node(switch: &VirtualSwitch, board: &str, number: u8, settings: &str) -> Result<Guest> {
+fn create_node(switch: &VirtualSwitch, number: u8, settings: &str) -> Result<Guest> {
     let name = format!("node{number}");
     let network = GuestNetwork::Switch(switch.socket_path(), number);
-    let guest = Guest::new(&format!("upgrade-{board}-{name}"), board, MachineType::Virt, network)?;
+    let guest = Guest::new(&format!("upgrade-{name}"), X86_BOARD, MachineType::Virt, network)?;
     let settings = format!(
         "hostname = \"{name}\"\n{settings}\ncluster_secret = \"all cards of this batch know it\"\n\
          [network]\naddress = \"10.9.0.{number}/24\"\n"
@@ -128,11 +128,10 @@ fn write_gaps(times: &str) -> Result<(u64, u64)> {
 /// drains and upgrades the nodes one after the other, while a majority keeps running. No data may be lost.
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn cluster_is_upgraded_node_by_node() -> Result<()> {
+fn x86_cluster_is_upgraded_node_by_node() -> Result<()> {
     let switch = VirtualSwitch::with_host()?;
-    let mut master = create_node(&switch, "rpi-3", 1, MASTER_ROLE)?;
-    let mut workers =
-        [create_node(&switch, "rpi-3", 2, WORKER_ROLE)?, create_node(&switch, "rpi-3", 3, WORKER_ROLE)?];
+    let mut master = create_node(&switch, 1, MASTER_ROLE)?;
+    let mut workers = [create_node(&switch, 2, WORKER_ROLE)?, create_node(&switch, 3, WORKER_ROLE)?];
     let server = FileServer::start(master.card.update_bundle()?)?;
     master.power_on()?;
     master.wait_for_shell()?;
@@ -226,8 +225,8 @@ fn index_with_bundle(version: &str, url: &str) -> String {
 fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     let switch = VirtualSwitch::with_host()?;
     let settings = format!("{MASTER_ROLE}\nupdate_index = \"/root/update-index.json\"");
-    let mut master = create_node(&switch, X86_BOARD, 1, &settings)?;
-    let mut worker = create_node(&switch, X86_BOARD, 2, WORKER_ROLE)?;
+    let mut master = create_node(&switch, 1, &settings)?;
+    let mut worker = create_node(&switch, 2, WORKER_ROLE)?;
     let bundle = master.card.update_bundle()?;
     let drive = format!("if=none,id=bundle,format=raw,readonly=on,file={}", bundle.display());
     master.add_qemu_arguments(&["-drive", &drive, "-device", "virtio-blk-pci,drive=bundle"]);
@@ -328,9 +327,8 @@ fn wait_until_slot_b_is_good(guest: &mut Guest) -> Result<()> {
 fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     const SHOW_WINDOW: &str = "kube-config upgrade --window";
     let switch = VirtualSwitch::with_host()?;
-    let mut master =
-        create_node(&switch, X86_BOARD, 1, &format!("{MASTER_ROLE}\ntimezone = \"Asia/Tokyo\""))?;
-    let mut worker = create_node(&switch, X86_BOARD, 2, WORKER_ROLE)?;
+    let mut master = create_node(&switch, 1, &format!("{MASTER_ROLE}\ntimezone = \"Asia/Tokyo\""))?;
+    let mut worker = create_node(&switch, 2, WORKER_ROLE)?;
     worker.add_usb_disk(128 << 20)?;
     master.power_on()?;
     worker.power_on()?;
