@@ -126,6 +126,7 @@ fn check_two_weeks_on_status_page(cluster: &TestCluster) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn addons_are_started_and_stopped() {
     let cluster = TestCluster::start("addons", "--nodes 1");
     let output = cluster.run_on_host("hack/images --addons $(dpkg --print-architecture)");

@@ -76,6 +76,7 @@ fn wait_for_page(cluster: &TestCluster, path_and_options: &str, texts: &[&str]) 
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn status_page_shows_applications_and_stays_short() {
     let cluster = TestCluster::start("page-layout", "--nodes 2");
     let dongle = r#"{"status":{"capacity":{"example.com/dongle":"1"}}}"#;

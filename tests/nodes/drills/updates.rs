@@ -12,19 +12,24 @@ const OLD_VERSION: &str = "0.0.9";
 const NEW_VERSION: &str = "0.1.0";
 
 drills! {
+    fn rolled_back_updates() { start_cluster("drill-rollback") } run_in_turn {
+        rolled_back_update => [UpdateRolledBack],
+    }
+
     #[ignore = "slow: hack/test --release"]
-    fn failed_updates() {
-        DrillCluster::start_with_settings("drill-updates", "--nodes 1", "update_index = \"/root/index.json\"")
-    } run_in_turn {
+    fn failed_updates() { start_cluster("drill-updates") } run_in_turn {
         held_back_update => [UpdateHeldBack],
         failed_update => [UpdateFailed],
-        rolled_back_update => [UpdateRolledBack],
         notice => [UpdateHeldBack],
         invalid_update_state => [UpdateWindowFailing],
         refusing_limit_range => [LimitRangeRefusesPods],
         changed_paths => [PathMatchingChanged],
         refused_host_name => [HostNameRefused],
     }
+}
+
+fn start_cluster(name: &str) -> DrillCluster {
+    DrillCluster::start_with_settings(name, "--nodes 1", "update_index = \"/root/index.json\"")
 }
 
 fn boot_version(cluster: &DrillCluster, version: &str) {

@@ -28,7 +28,6 @@ fn wait_for_addresses(cluster: &TestCluster, host: &str, addresses: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow: hack/test --release"]
 fn chromium_trusts_the_home_ca_only_for_home_names() {
     let cluster = &TestCluster::start("homeca", "--nodes 1");
     let on_device = |script: &str| cluster.run("lan", &device_script(cluster, script));

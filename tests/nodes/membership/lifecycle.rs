@@ -26,6 +26,7 @@ fn agent_retries_until_port_is_free() {
 /// `disable-node --force` makes a node usable again, even if the leader is gone or the node's own store is
 /// damaged.
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn node_can_leave_failed_cluster_with_force() {
     let cluster = &TestCluster::start("force", "--nodes 2");
     // In a cluster of two nodes, only one votes.

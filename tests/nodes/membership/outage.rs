@@ -106,6 +106,7 @@ fn node_catches_up_after_an_outage() {
 /// The client runs on one node, the API's leader on another, and the pod on the third. Then the client's node
 /// loses its network connection.
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn command_ends_when_its_client_is_disconnected() {
     let cluster = &TestCluster::start("cut", "--nodes 3");
     cluster.wait_for_three_voters(1);

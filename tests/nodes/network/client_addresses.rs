@@ -164,6 +164,7 @@ fn assert_client_is_seen(
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn pods_see_the_addresses_of_their_clients() {
     let cluster = &TestCluster::start_with_settings("clients", "--nodes 2", IPV6_SETTINGS);
     let manifests = [

@@ -367,6 +367,7 @@ fn check_partitions(cluster: &TestCluster, address: &str) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn cluster_address_is_checked_and_can_be_ipv6() {
     let cluster = &TestCluster::start_with_settings(
         "address",

@@ -43,6 +43,7 @@ fn route_to_other_pod(cluster: &TestCluster, node: usize) -> String {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn pods_of_nodes_on_a_vpn_reach_each_other() {
     let cluster = &TestCluster::start("vpn", "--nodes 2 --no-enable");
     for node in [1, 2] {

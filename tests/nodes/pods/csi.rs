@@ -364,6 +364,7 @@ fn volumes_survive_power_cuts_and_are_never_attached_twice() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn volumes_are_unmounted_before_their_driver_or_their_claim_goes() {
     let csi = &CsiCluster::start("csi-unmount");
     // Other pods run while the directory for drivers cannot be created.

@@ -4,6 +4,7 @@
 use tests::TestCluster;
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn small_node_survives_pressure() {
     // `hack/bench` starts and deletes its own clusters.
     let cluster = TestCluster::not_started("pressure");

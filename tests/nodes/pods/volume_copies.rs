@@ -279,6 +279,7 @@ fn moves_lose_nothing_and_survive_power_cuts() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
     let spec = pod_spec(&json!(["sh", "-c", "echo start >>/data/starts; exec sleep 100000"]), 0);
     let cluster = start_application("volume-restore", &json!({"bramble.io/copy-interval": "5s"}), &spec);

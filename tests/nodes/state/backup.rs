@@ -108,6 +108,7 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn worker_takes_over_after_the_card_of_the_master_died() {
     let cluster = &TestCluster::start("takeover", "--nodes 2");
     let survivor = start_sleeping_pod(cluster, "survivor", 2);
@@ -159,6 +160,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn messages_name_the_way_back_after_the_master_got_a_new_card() {
     let cluster = &TestCluster::start("reflash", "--nodes 2");
     cluster.run(1, "kubectl create configmap kept");
@@ -197,6 +199,7 @@ fn messages_name_the_way_back_after_the_master_got_a_new_card() {
 
 /// The backup cannot tell whether a node that joined later was revoked afterwards, so this node has to join again.
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     let cluster = &TestCluster::start("late-node", "--nodes 1");
     let written_text = write_to_volume(cluster);

@@ -105,6 +105,7 @@ fn wait_for_one_year_certificate(cluster: &TestCluster, node: usize) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn stolen_node_loses_all_access() {
     let cluster = &TestCluster::start("security", "--nodes 3");
     cluster.wait_for_three_voters(1);

@@ -23,6 +23,7 @@ fn list_database_files(cluster: &TestCluster) -> String {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn drains_and_moves_do_not_complete_the_deletion_of_a_claim() {
     let cluster = &TestCluster::start("forgotten", "--nodes 2");
     cluster.run(1, "kubectl cordon node1");
@@ -47,6 +48,7 @@ fn drains_and_moves_do_not_complete_the_deletion_of_a_claim() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn cluster_returns_after_its_last_node_was_disabled_and_renamed() {
     let cluster = &TestCluster::start("last-node", "--nodes 1");
     start_database(cluster);

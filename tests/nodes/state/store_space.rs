@@ -79,6 +79,7 @@ fn wait_for_accepted_writes(cluster: &TestCluster) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     let cluster = &TestCluster::start("space", "--nodes 3 --memory 256M --disk 512M");
     cluster.wait_for_three_voters(1);

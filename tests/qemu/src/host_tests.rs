@@ -26,7 +26,7 @@ pub struct HostTest {
 
 impl HostTest {
     /// Returns the tests of all selectors. A selector is nextest's name of a test program, optionally followed by
-    /// parts of test names and by `--include-ignored`: `tests::nodes dns:: small_node`. Fails if a part matches no
+    /// parts of test names and by `--include-ignored`: `tests::nodes dns:: static_pod`. Fails if a part matches no
     /// test.
     pub fn find(selectors: &[&str]) -> Result<Vec<Self>> {
         let mut tests = Vec::new();

@@ -5,7 +5,7 @@
 //!
 //! ```sh
 //! export BRAMBLE_GUEST_COMMAND='hack/up --bin $BRAMBLE_BIN && hack/down'
-//! export BRAMBLE_GUEST_TESTS='tests::shared, tests::nodes dns:: small_node'
+//! export BRAMBLE_GUEST_TESTS='tests::shared, tests::nodes dns:: static_pod'
 //! cargo nextest run --workspace --run-ignored only --no-capture -E 'package(qemu) & test(selected_command)'
 //! ```
 //!
@@ -25,11 +25,11 @@ const RUNTIME_TESTS: &[&str] = &[
 ];
 const POD_TESTS: &[&str] =
     &["tests::shared cgroup_limits_match_and_can_be_resized pods_use_devices_mounts_and_network_of_the_node"];
-const EVICTION_TESTS: &[&str] = &["tests::nodes small_node_survives_pressure"];
+const EVICTION_TESTS: &[&str] = &["tests::nodes --include-ignored small_node_survives_pressure"];
 const CONNECTION_TESTS: &[&str] = &["tests::nodes pods_connect_to_endpoints_directly"];
 const ENCRYPTION_TESTS: &[&str] = &[
     "network::as_root --include-ignored encryption::",
-    "tests::nodes pods_of_nodes_on_a_vpn_reach_each_other",
+    "tests::nodes --include-ignored pods_of_nodes_on_a_vpn_reach_each_other",
 ];
 
 /// This test boots no guest, so `hack/test` runs it and notices a test that was renamed or moved.

@@ -251,6 +251,7 @@ fn wait_for_initial_usage(cluster: &TestCluster, initial: &ForwarderUsage) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn memory_and_files_are_freed_after_connections() {
     let cluster = &TestCluster::start("soak", "--nodes 1");
     let cluster_ip = start_echo_server(cluster);

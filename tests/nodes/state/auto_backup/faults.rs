@@ -89,6 +89,7 @@ fn expect_problem(cluster: &TestCluster, command: &str, text: &str) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn backups_continue_after_power_cuts() {
     let (cluster, disk, key) = &start_site("backup-power");
     cluster.run(2, &format!("cd {SITE_FILES} && echo second >index.html && head -c 20M /dev/urandom >video"));
@@ -111,7 +112,6 @@ fn backups_continue_after_power_cuts() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --release"]
 fn failures_are_problems_until_a_backup_succeeds() {
     let (cluster, disk, _) = start_site("backup-faults");
     let cluster = &cluster;

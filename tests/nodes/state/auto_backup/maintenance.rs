@@ -40,7 +40,6 @@ fn run_stock_restic(cluster: &TestCluster, arguments: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: hack/test --release"]
 fn repair_stores_damaged_data_again() {
     let cluster = &start_site("backup-repair", "head -c 2M /dev/urandom >video");
     let _server = start_server(cluster, "");

@@ -62,6 +62,7 @@ fn assert_contains(output: &str, texts: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn unsaved_data_is_named_and_its_pods_wait_for_the_owner() {
     let cluster = &TestCluster::start("unsaved", "--nodes 1");
     let (_server, enable) = start_server(cluster);

@@ -13,6 +13,7 @@ const DAMAGE_STORAGE_KEY: &str =
     r#"sed -i -z -E 's/("secret": ?\[\s*)0,/\11,/; t; s/("secret": ?\[\s*)[0-9]+/\10/'"#;
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn damaged_files_are_repaired_and_a_node_without_keys_does_not_lead() {
     let cluster = &TestCluster::start("damaged-files", "--nodes 3");
     cluster.wait_for_three_voters(1);
