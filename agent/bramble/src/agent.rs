@@ -376,7 +376,7 @@ impl NodeAgent {
             .wait_until_api_is_ready()
             .await
             .context("the cluster was created, but cannot be used yet")?;
-        self.wait_for_settings_object().await?;
+        self.wait_for_settings_object(progress).await?;
         if let Some(cluster_address) = options.cluster_address {
             let request = agent_socket::FloatingAddressRequest::SetClusterAddress(Some(cluster_address));
             let addresses = self.run_floating_address_command(request).await.context(

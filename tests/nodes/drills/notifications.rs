@@ -51,6 +51,8 @@ fn create_broken_pod(cluster: &DrillCluster, name: &str) {
 }
 
 fn damaged_secret(drill: &mut DrillRun<'_>) {
+    // The leader would repair the published Secret from this Secret.
+    drill.run("kubectl -n kube-system delete secret bramble-notification-urls");
     drill.run(r#"kubectl -n kube-system patch secret bramble-notifications -p '{"stringData":{"settings.json":"?"}}'"#);
     drill.probe(|cluster| cluster.try_run(1, "kube-config notify test").code == 0);
     knows_receiver(drill, OwnerInput::NotificationUrl);

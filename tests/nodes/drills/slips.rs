@@ -1,19 +1,16 @@
 //! Drills for an owner's slips with settings and with `kubectl delete`.
 
+use machine_monitor::ProblemKind;
 use serde_json::json;
-use tests::web::CURL;
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
-use crate::state::settings::patch_command;
-
-const CONFIG_FILE: &str = "/etc/bramble/config.toml";
+use crate::state::settings::{free_address, patch_command};
 
 drills! {
     #[ignore = "slow: hack/test --release"]
     fn slips_of_the_owner() { DrillCluster::start("drill-slips", "--nodes 1") } run_in_turn {
         deleted_claim_in_use => [DeletionPending],
-        forgotten_restart => [SettingsNeedRestart],
-        contradicting_file => [SettingsConflict],
+        edited_annotation => [SettingsEditUndone],
         deleted_running_node => [NodeDeleted],
     }
 }
@@ -29,26 +26,12 @@ fn deleted_claim_in_use(drill: &mut DrillRun<'_>) {
     drill.repair_risk();
 }
 
-fn move_site_to_port(drill: &mut DrillRun<'_>, port: u16) {
-    drill.deploy(Application::default());
-    drill.run(&format!("kubectl create ingress app --rule 'port{port}.test/*=app:80'"));
-    drill.run(&patch_command(&json!({"ingress": {"httpPort": port}})));
-    let request =
-        format!("{CURL} -f -H 'Host: port{port}.test' http://{}:{port}/", drill.cluster.node_address(1));
-    drill.probe(move |cluster| cluster.try_run("lan", &request).code == 0);
-}
-
-fn forgotten_restart(drill: &mut DrillRun<'_>) {
-    move_site_to_port(drill, 81);
-    drill.repair_risk();
-}
-
-fn contradicting_file(drill: &mut DrillRun<'_>) {
-    drill.run(&format!("sed -i '1i ingress.http_port = 83' {CONFIG_FILE}"));
-    drill.node_actions(1, "--restart-agent");
-    drill.cluster.wait_for_healthy_agent(1);
-    move_site_to_port(drill, 82);
-    drill.can_correct_file(CONFIG_FILE, &format!("sed -i 1d {CONFIG_FILE}"));
+fn edited_annotation(drill: &mut DrillRun<'_>) {
+    let address = free_address(drill.cluster, 50);
+    drill.run(&format!("kubectl annotate namespace kube-system bramble.io/cluster-address={address}"));
+    drill.wait_for_problem(ProblemKind::SettingsEditUndone);
+    drill.can_correct("ClusterSettings", "cluster", &patch_command(&json!({"clusterAddress": address})));
+    drill.probe(move |cluster| cluster.run(1, "ip address").contains(&format!(" {address}/")));
     drill.repair_risk();
 }
 

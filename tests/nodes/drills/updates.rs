@@ -6,6 +6,7 @@ use serde_json::json;
 use tests::TestCluster;
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
+use crate::state::settings::{patch_command, wait_for_value};
 
 const OLD_VERSION: &str = "0.0.9";
 /// The version of the bundle in the fixtures.
@@ -54,11 +55,13 @@ fn publish_release(drill: &DrillRun<'_>) {
 
 /// The window stays closed during the drill.
 fn store_state(drill: &DrillRun<'_>, state: &str) {
-    let settings =
-        json!({"window": drill.run("LC_ALL=C date -d +3days '+%A 03:00 UTC'").trim(), "index": null});
-    let data = json!({"settings.json": settings.to_string(), "state.json": state});
-    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bramble-update-window"}, "data": data});
-    drill.cluster.run(1, &format!("echo '{object}' | kubectl -n kube-system apply --validate=false -f -"));
+    let window = drill.run("LC_ALL=C date -d +3days '+%A 03:00'").trim().to_owned();
+    drill.run(&patch_command(&json!({"updates": {"window": window}})));
+    wait_for_value(drill.cluster, "/status/inEffect/updates/window", window);
+    let patch = json!({"data": {"state.json": state}});
+    drill
+        .cluster
+        .run(1, &format!("kubectl -n kube-system patch configmap bramble-update-window -p '{patch}'"));
 }
 
 fn list_upgrade_annotations(cluster: &DrillCluster) -> Vec<String> {

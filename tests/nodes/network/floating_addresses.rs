@@ -398,12 +398,11 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
         );
     }
 
-    // Another machine has the address that an annotation names.
+    // Another machine takes the address while the node is off.
+    cluster.run(1, &format!("kube-config cluster-address {address}"));
+    cluster.run_node_actions(1, "--kill");
     cluster.run("lan", &format!("ip address add {address}/32 dev br0"));
-    cluster.run(
-        1,
-        &format!("kubectl annotate --overwrite namespace kube-system bramble.io/cluster-address={address}"),
-    );
+    cluster.run_node_actions(1, "--start");
     wait_for_fault(cluster, 1, &format!("uses the floating address {address}"));
     assert!(!has_address(cluster, 1, &address) && !has_address(cluster, 1, "fd77::50"));
     cluster.run("lan", &format!("ip address del {address}/32 dev br0"));

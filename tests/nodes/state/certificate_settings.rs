@@ -32,7 +32,7 @@ fn check_secrets_that_nodes_may_read(cluster: &TestCluster, token_secret: &str) 
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn commands_and_manifests_keep_the_settings_that_they_do_not_name() {
     let cluster = &TestCluster::start("cert-settings", "--nodes 2 --no-workload");
     let read_token = || {

@@ -59,24 +59,30 @@ fn one_file_sets_up_a_new_cluster_and_its_settings_survive_mistakes() {
         .replace("https://ntfy.sh/TOPIC", &ntfy.topic_url());
     cluster.write_file("settings.yaml", &example);
     cluster.wait_for_agent_without_role(1);
-    cluster.run(1, "kube-config enable-master && kubectl apply -f settings.yaml");
+    let output = cluster.run(1, "kube-config enable-master 2>&1 && kubectl apply -f settings.yaml");
+    assert!(
+        output.contains("now apply to all nodes") && output.contains("registries.docker.io.mirrors"),
+        "{output}"
+    );
     wait_until_applied(cluster);
     assert_eq!(read_page_status(cluster, address), "401");
     check_refused_writes(cluster);
 
-    // The notification about the restart shows that both the URL and the problem work.
-    cluster.run(1, &patch_command(&json!({"ingress": {"httpPort": 81}})));
-    wait_for_value(cluster, "/status/nodes/node1/inEffect/ingress/httpPort", 80);
-    ntfy.wait_for_message(cluster, "spec.ingress.httpPort");
+    // The notification about the edit shows that both the URL and the problem work.
+    cluster.run(1, "kubectl annotate namespace kube-system bramble.io/cluster-address-");
+    ntfy.wait_for_message(cluster, "An edit of the Namespace kube-system was undone");
+    assert_eq!(cluster.kubectl_get("clustersettings cluster")["spec"]["clusterAddress"], *address);
+    assert_eq!(read_page_status(cluster, address), "401");
     cluster.wait_until("a backup is complete", |cluster| {
         cluster.kubectl_get("clustersettings cluster")["status"].get("lastBackup").map(drop)
     });
     let key = cluster.run(1, "kube-config auto-backup key");
     assert!(key.contains("RESTIC_PASSWORD=LONG-RANDOM-TEXT"), "{key}");
-    cluster.run_node_actions(1, "--restart-agent");
+    cluster.run(1, &patch_command(&json!({"ingress": {"httpPort": 81}})));
     wait_until_applied(cluster);
 
     check_new_node(cluster);
+    check_key_in_file(cluster);
     check_removals(cluster, address);
     check_commands(cluster, &repository);
 
@@ -86,7 +92,7 @@ fn one_file_sets_up_a_new_cluster_and_its_settings_survive_mistakes() {
 }
 
 #[test]
-#[ignore = "slow: hack/test --full"]
+#[ignore = "slow: hack/test --release"]
 fn node_pulls_with_the_ca_and_the_password_of_the_object() {
     let cluster = &TestCluster::start("settings-registry", "--nodes 1");
     let (address, directory) = (lan_address(cluster), cluster.host_directory());
@@ -154,6 +160,24 @@ fn check_new_node(cluster: &TestCluster) {
     cluster.wait_for_success("lan", &format!("{CURL} -f http://{}:81/", cluster.node_address(2)));
 }
 
+/// Both nodes follow the object without a restart by hand, except where the file of node 2 may differ.
+fn check_key_in_file(cluster: &TestCluster) {
+    let keys = "ingress.https_port = 444\\npod_eviction_seconds = 9\\nstatus_page.anonymous = true";
+    cluster.run(2, &format!("sed -i '1i {keys}' /etc/bramble/config.toml"));
+    cluster.run_node_actions(2, "--restart-agent");
+    cluster.wait_for_healthy_agent(2);
+    cluster.run(1, &patch_command(&json!({"ingress": {"httpPort": 82, "httpsPort": 445}})));
+    for node in 1..=2 {
+        cluster.wait_for_success("lan", &format!("{CURL} -f http://{}:82/", cluster.node_address(node)));
+    }
+    let message = "config.toml of node2 has another value of ingress.https_port.";
+    let object = wait_for_value(cluster, "/status/conditions/0/message", message);
+    assert!(object["spec"]["podEvictionSeconds"].is_null(), "{object}");
+    assert_eq!(read_page_status(cluster, &cluster.node_address(2)), "401");
+    assert_eq!(cluster.kubectl_get("pod web")["status"]["containerStatuses"][0]["restartCount"], 0);
+    cluster.run(1, &patch_command(&json!({"ingress": {"httpsPort": 444}})));
+}
+
 fn check_removals(cluster: &TestCluster, address: &str) {
     let before = wait_until_applied(cluster);
     for object in [
@@ -184,6 +208,7 @@ fn check_removals(cluster: &TestCluster, address: &str) {
 
 fn check_commands(cluster: &TestCluster, repository: &str) {
     cluster.run(2, "kube-config cluster-address off && kube-config notify test && kube-config notify off");
+    cluster.expect_failure(2, "kube-config notify test");
     let key = cluster.run(2, &format!("kube-config auto-backup enable {repository} --at 4:30"));
     let spec = &cluster.kubectl_get("clustersettings cluster")["spec"];
     assert!(spec["clusterAddress"] == "" && spec["notifications"]["enabled"] == false, "{spec}");
@@ -193,4 +218,6 @@ fn check_commands(cluster: &TestCluster, repository: &str) {
         wait_for_value(cluster, "/status/inEffect/backups/enabled", enabled);
     }
     assert_eq!(cluster.run(2, "kube-config auto-backup key"), key);
+    assert!(key.contains(&cluster.run(2, "kube-config auto-backup disable --yes | grep ^export")));
+    assert!(!cluster.run(1, "kubectl -n kube-system get secrets").contains("bramble-backup"));
 }

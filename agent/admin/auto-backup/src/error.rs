@@ -56,6 +56,8 @@ pub enum AutoBackupError {
     #[error("a message of restic or of another node is invalid")]
     InvalidMessage(#[from] serde_json::Error),
     #[error(transparent)]
+    NotPublished(#[from] cluster_settings::NotPublishedError),
+    #[error(transparent)]
     Key(#[from] RecoveryKeyError),
     #[error(transparent)]
     Volume(#[from] LocalVolumeError),

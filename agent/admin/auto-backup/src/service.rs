@@ -29,7 +29,7 @@ use crate::error::{AutoBackupError, Result};
 use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;
 use crate::rules::recovery_key::RecoveryKey;
-use crate::rules::settings::{BackupSettings, SECRET_NAME};
+use crate::rules::settings::{BackupSettings, PUBLISHED_SECRET_NAME};
 
 /// Returns the records of this node's replica whose keys have a prefix.
 pub type StoreLister = Box<dyn Fn(&str) -> Vec<store::KvRecord> + Send>;
@@ -71,6 +71,8 @@ pub struct BackupService {
     interruption: Notify,
     /// True after the object ClusterSettings has set a target, whose first backup begins without a delay.
     has_new_target: AtomicBool,
+    /// The settings of a command that waits for their publication. The command has opened their target.
+    checked_settings: parking_lot::Mutex<Option<BackupSettings>>,
 }
 
 impl BackupService {
@@ -88,6 +90,7 @@ impl BackupService {
             repository_lock: Mutex::default(),
             interruption: Notify::new(),
             has_new_target: AtomicBool::new(false),
+            checked_settings: parking_lot::Mutex::default(),
         })
     }
 
@@ -125,7 +128,7 @@ impl BackupService {
     /// Returns a backup of the state in the format of `kube-config backup`. The settings come from the API, because this
     /// node may have no replica.
     pub(crate) async fn download_state(&self, state: &BackupSnapshot) -> Result<Vec<u8>> {
-        let secret = SettingsSecret::read(&self.create_client().await?, SECRET_NAME).await?;
+        let secret = SettingsSecret::read(&self.create_client().await?, PUBLISHED_SECRET_NAME).await?;
         let (settings, id) = (secret.parse::<BackupSettings>(), state.id.clone());
         let target = settings.ok_or(AutoBackupError::Disabled)?.target;
         self.run_restic(&target, move |restic| restic.read_state(&id)).await

@@ -2,13 +2,14 @@
 
 use agent_socket::{NotifyRequest, NotifyStatus};
 use api_client::ApiClient;
-use cluster_settings::{SettingsSecret, change_settings};
+use cluster_settings::{SettingsSecret, change_settings, wait_until_published, write_referenced_secret};
 
 use crate::delivery::{send_heartbeat, send_notification};
 use crate::message::Notification;
 use crate::secret_url::SecretUrl;
 use crate::settings::{
-    NotificationDestination, NotificationSettings, NotifyError, PREVIOUS_SECRET_NAME, SECRET_NAME,
+    COMMAND_SECRET_NAME, NotificationDestination, NotificationSettings, NotifyError, PREVIOUS_SECRET_NAME,
+    read_published,
 };
 
 /// A URL is stored only after its server has accepted a request. `failures` lists why the leader cannot send messages.
@@ -18,11 +19,13 @@ pub async fn run_notify_command(
     request: NotifyRequest,
     failures: impl Future<Output = Vec<String>>,
 ) -> Result<NotifyStatus, NotifyError> {
-    let mut secret = SettingsSecret::read(client, SECRET_NAME).await?;
+    let published = read_published(client).await?;
     // An invalid Secret counts as empty, so that the command can replace it.
-    let mut settings = NotificationSettings { source: None, ..secret.parse().unwrap_or_default() };
+    let mut settings = published.clone().unwrap_or_default();
     match request {
-        NotifyRequest::Show if !secret.exists() => return Ok(NotifyStatus::default()),
+        NotifyRequest::Show if published.is_some() && !settings.is_enabled() => {
+            return Ok(NotifyStatus::default());
+        }
         NotifyRequest::Show => {
             return Ok(NotifyStatus { failures: failures.await, ..describe_settings(&settings) });
         }
@@ -48,13 +51,18 @@ pub async fn run_notify_command(
         }
         NotifyRequest::Remove => settings = NotificationSettings::default(),
     }
-    SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.delete().await?;
     if settings.is_enabled() {
-        secret.write(&settings).await?
-    } else {
-        secret.delete().await?
+        write_referenced_secret(client, COMMAND_SECRET_NAME, &settings.to_entries()).await?;
     }
+    settings.source = Some(COMMAND_SECRET_NAME.to_owned());
     change_settings(client, &settings.to_spec()).await?;
+    let is_wanted = |found: NotificationSettings| found.to_entries() == settings.to_entries();
+    wait_until_published(|| async { read_published(client).await.ok().flatten().is_some_and(is_wanted) })
+        .await?;
+    SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.delete().await?;
+    if !settings.is_enabled() {
+        SettingsSecret::read(client, COMMAND_SECRET_NAME).await?.delete().await?;
+    }
     Ok(describe_settings(&settings))
 }
 

@@ -1,22 +1,25 @@
-//! The URLs of notifications. Their working copy is a Secret, which is encrypted in the store and is part of each backup.
+//! The URLs of notifications. The leader publishes them in a Secret, which is encrypted in the store and is part of each backup.
 
 use std::collections::BTreeMap;
 
 use agent_socket::NotificationFormat;
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    NotificationsSpec, SectionError, SectionState, SettingsSecret, SettingsSection, SettingsSpec,
-    read_referenced_secret,
+    NotPublishedError, NotificationsSpec, SectionError, SectionState, SettingsSecret, SettingsSection,
+    SettingsSpec, read_referenced_secret,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::delivery::DeliveryError;
 use crate::secret_url::{InvalidUrlError, SecretUrl};
 
-pub(crate) const SECRET_NAME: &str = "bramble-notifications";
-/// Keeps the URLs of `kube-config notify` while the object ClusterSettings turns them off or names other URLs.
+pub(crate) const PUBLISHED_SECRET_NAME: &str = "bramble-notifications";
+/// The Secret that `kube-config notify` writes. An object that names no Secret, or the published Secret, also selects it.
+pub(crate) const COMMAND_SECRET_NAME: &str = "bramble-notification-urls";
+/// Stored clusters can have the URLs of a command here, while the object turns them off or names other URLs.
 pub(crate) const PREVIOUS_SECRET_NAME: &str = "bramble-notifications-previous";
-/// Where the store has the Secret. Nodes read it from their replicas, which works without a leader.
+/// Where the store has the published Secret. Nodes read it from their replicas, which works without a leader.
 pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-notifications";
 
 /// No variant quotes the path of a URL.
@@ -24,6 +27,8 @@ pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble
 pub enum NotifyError {
     #[error("cannot read or store the settings of notifications")]
     Api(#[from] ApiError),
+    #[error(transparent)]
+    NotPublished(#[from] NotPublishedError),
     #[error(transparent)]
     Url(#[from] InvalidUrlError),
     #[error("nothing was changed, because the {request} to {server} failed")]
@@ -42,9 +47,12 @@ pub enum NotifyError {
 pub struct NotificationSettings {
     pub destination: Option<NotificationDestination>,
     pub heartbeat: Option<SecretUrl>,
-    /// The owner's Secret from which the URLs were copied. A command removes it, also the command of an earlier agent.
+    /// The Secret that the object names, unless that is the published Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) source: Option<String>,
+    /// False in stored settings that can be the only copy of the URLs.
+    #[serde(default)]
+    is_output: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,11 +80,22 @@ impl NotificationSettings {
 
     pub(crate) fn to_spec(&self) -> SettingsSpec {
         let enabled = self.is_enabled();
-        let secret_name = enabled.then(|| self.source.as_deref().unwrap_or(SECRET_NAME).to_owned());
+        let secret_name = enabled.then(|| self.source.as_deref().unwrap_or(PUBLISHED_SECRET_NAME).to_owned());
         SettingsSpec {
             notifications: Some(NotificationsSpec { enabled, secret_name }),
             ..SettingsSpec::default()
         }
+    }
+
+    /// Returns the entries of a Secret that the object can name.
+    pub(crate) fn to_entries(&self) -> BTreeMap<String, String> {
+        let destination = self.destination.as_ref();
+        let entries = [
+            ("url", destination.map(|destination| destination.url.clone().into())),
+            ("format", destination.and_then(|destination| Some(json!(destination.format).as_str()?.into()))),
+            ("heartbeat", self.heartbeat.clone().map(String::from)),
+        ];
+        entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
     }
 
     fn with_urls_of_secret(
@@ -91,7 +110,7 @@ impl NotificationSettings {
         let [url, heartbeat] =
             ["url", "heartbeat"].map(|key| entries.remove(key).map(SecretUrl::try_from).transpose());
         let destination = url?.map(|url| self.new_destination(url, format));
-        let settings = Self { destination, heartbeat: heartbeat?, source: Some(name.to_owned()) };
+        let settings = Self { destination, heartbeat: heartbeat?, source: None, is_output: true };
         if settings.is_enabled() { Ok(settings) } else { Err(invalid()) }
     }
 }
@@ -105,40 +124,61 @@ impl SettingsSection for NotificationSection {
         "notifications"
     }
 
+    fn published_object(&self) -> &'static str {
+        "the Secret kube-system/bramble-notifications"
+    }
+
     fn store_keys(&self) -> &'static [&'static str] {
         &[SETTINGS_STORE_KEY]
     }
 
     async fn read(&self, client: &ApiClient) -> Result<SectionState, SectionError> {
-        let secret = SettingsSecret::read(client, SECRET_NAME).await?;
-        let settings = if secret.exists() { secret.parse() } else { Some(NotificationSettings::default()) };
+        let settings = read_published(client).await?;
         let in_effect = settings.as_ref().map(NotificationSettings::to_spec).unwrap_or_default();
         Ok(SectionState { in_effect, ..SectionState::default() })
     }
 
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError> {
         let Some(spec) = &spec.notifications else { return Ok(false) };
-        let mut secret = SettingsSecret::read(client, SECRET_NAME).await?;
-        let mut previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?;
+        let mut secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
         let present: NotificationSettings = secret.parse().unwrap_or_default();
-        let is_from_command = present.is_enabled() && present.source.is_none();
-        let wanted = match spec.secret_name.as_deref().unwrap_or(SECRET_NAME) {
-            _ if !spec.enabled => NotificationSettings::default(),
-            SECRET_NAME if is_from_command => return Ok(false),
-            SECRET_NAME => previous.parse().ok_or(NotifyError::NoUrl)?,
-            name => present.with_urls_of_secret(name, read_referenced_secret(client, name).await?)?,
+        let source = spec.secret_name.clone().filter(|name| name != PUBLISHED_SECRET_NAME);
+        migrate_urls(client, &secret).await?;
+        if !spec.enabled {
+            let was_published = secret.exists();
+            secret.delete().await?;
+            return Ok(was_published);
+        }
+        let name = source.as_deref().unwrap_or(COMMAND_SECRET_NAME);
+        let entries = match read_referenced_secret(client, name).await {
+            Err(error) if source.is_none() && error.status_code() == Some(404) => Err(NotifyError::NoUrl)?,
+            result => result?,
         };
-        if wanted == present {
-            return Ok(false);
-        }
-        if is_from_command {
-            previous.write(&present).await?;
-        }
-        if wanted.is_enabled() {
-            secret.write(&wanted).await?
-        } else {
-            secret.delete().await?
-        }
-        Ok(true)
+        let urls = present.with_urls_of_secret(name, entries)?;
+        let wanted = NotificationSettings { source, ..urls };
+        secret.write(&wanted).await?;
+        Ok(wanted != present)
+    }
+}
+
+/// Returns `None` if the Secret is invalid.
+pub(crate) async fn read_published(client: &ApiClient) -> Result<Option<NotificationSettings>, ApiError> {
+    let secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
+    Ok(if secret.exists() { secret.parse() } else { Some(NotificationSettings::default()) })
+}
+
+/// Copies the URLs of a command from the Secrets in which the formats up to 25db34d3 have them.
+async fn migrate_urls(client: &ApiClient, published: &SettingsSecret) -> Result<(), ApiError> {
+    let mut secret = SettingsSecret::read(client, COMMAND_SECRET_NAME).await?;
+    let previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.parse();
+    let only_copy = published.parse::<NotificationSettings>().filter(|settings| {
+        settings.is_enabled()
+            && settings.source.is_none()
+            && !settings.is_output
+            && published.is_newer_than(&secret)
+    });
+    match only_copy.or(previous.filter(|_| !secret.exists())) {
+        Some(settings) => secret.write_entries(settings.to_entries()).await,
+        None => Ok(()),
     }
 }

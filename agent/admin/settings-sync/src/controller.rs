@@ -1,46 +1,42 @@
-//! The leader's task, which keeps the object, the record and the working copies in line.
+//! The leader's task, which checks the object, publishes its values, and writes its status.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    OBJECT_NAME, OBJECT_STORE_KEY, SectionError, SettingValues, SettingsSecret, SettingsSection,
-    SettingsSpec, ensure_definition, new_object, read_referenced_secret, settings_api, validate_spec,
+    COMMAND_TIME_ANNOTATION, OBJECT_NAME, OBJECT_STORE_KEY, RECORD_NAME, SectionError, SettingValues,
+    SettingsSecret, SettingsSection, SettingsSpec, ensure_definition, new_object, read_referenced_secret,
+    settings_api, validate_spec,
 };
 use futures::future::select_all;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use kube_core::DynamicObject;
+use kube_core::{DynamicObject, ResourceExt};
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
 use serde_json::json;
 use store::{Kv, Revision};
-use sys::{Backoff, doubled_delay, format_error_chain};
+use sys::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::record::{RECORD_NAME, RegistryLogin, SettingsRecord, allow_nodes_to_read};
-use crate::rules::faults::{describe_failure, find_cluster_faults};
-use crate::rules::merge::{find_vanished_copies, merge};
-use crate::rules::node_values::{NodeAnswer, NodeAnswers};
+use crate::record::{RegistryLogin, SettingsRecord};
+use crate::rules::faults::describe_failure;
+use crate::rules::next_spec::{complete_spec, create_initial_spec, import_published_values};
+use crate::rules::node_values::NodeAnswers;
 use crate::rules::status::StatusInputs;
+use crate::sections::{MIN_RETRY_DELAY, SectionAttempts, SectionInputs, describe_error};
 
 const SECRET_KEY_PREFIX: &str = "/registry/core/secrets/kube-system/";
-const WATCHED_KEYS: [&str; 5] = [
+const WATCHED_KEYS: [&str; 3] = [
     OBJECT_STORE_KEY,
     SECRET_KEY_PREFIX,
     "/registry/apiextensions.k8s.io/customresourcedefinitions/clustersettings.bramble.io",
-    "/registry/rbac.authorization.k8s.io/roles/kube-system/bramble-settings",
-    "/registry/rbac.authorization.k8s.io/rolebindings/kube-system/bramble-settings",
 ];
 /// The writes of one command or one applied file arrive within this time.
 const SETTLE_DELAY: Duration = Duration::from_millis(100);
 /// `kubectl replace --force` deletes the object, and fails if the leader creates it first.
 const RECREATION_DELAY: Duration = Duration::from_secs(2);
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// An attempt to open the target of backups takes a Pi several seconds.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// A restarted or rolled back agent causes no event, so the leader asks the nodes. Each request costs a TLS handshake.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The first interval after the status has changed to list a node. It doubles up to the idle interval.
@@ -54,7 +50,7 @@ pub trait SettingsHost: Send + Sync {
     fn own_name(&self) -> &str;
     async fn create_administrator_client(&self) -> std::io::Result<ApiClient>;
     /// Returns an answer for each member, including this node.
-    async fn ask_nodes(&self) -> BTreeMap<String, NodeAnswer>;
+    async fn ask_nodes(&self) -> NodeAnswers;
     async fn wait_for_change_of_members(&self);
 }
 
@@ -66,24 +62,13 @@ enum SyncError {
     Api(#[from] ApiError),
     #[error("the Secret kube-system/{0} needs the keys username and password")]
     IncompleteLogin(String),
+    #[error("cannot read the earlier settings")]
+    Import(#[source] SectionError),
 }
-
-/// A failed attempt to apply a section. It is repeated after a delay, or when its inputs change.
-struct SectionFailure {
-    /// The spec, and the revisions of the Secrets that it names.
-    inputs: (SettingsSpec, Vec<Option<Revision>>),
-    message: String,
-    attempts: u32,
-    retry_at: Instant,
-}
-
-/// By the name of the section.
-type SectionFailures = BTreeMap<&'static str, SectionFailure>;
 
 #[derive(Default)]
 struct SectionReadings {
-    /// By the name of the section. A section that cannot be read has a fault instead.
-    working_copies: BTreeMap<String, SettingValues>,
+    published: SettingValues,
     /// The sections' fields of the status.
     results: SettingValues,
     faults: Vec<ObjectFault>,
@@ -92,7 +77,7 @@ struct SectionReadings {
 #[derive(Default)]
 struct SyncOutcome {
     faults: Vec<ObjectFault>,
-    /// True if the status lists a node.
+    /// True if the answer of a node is expected to change.
     is_waiting: bool,
 }
 
@@ -130,22 +115,21 @@ impl SettingsController {
     }
 
     async fn sync_after_changes(&self, mut nodes: watch::Receiver<NodeAnswers>, poll_request: &Notify) {
-        let (reporter, mut failures) = (self.faults.add_reporter(FAULT_DELAY), SectionFailures::new());
+        let (reporter, mut attempts) = (self.faults.add_reporter(FAULT_DELAY), SectionAttempts::default());
         let section_keys = self.sections.iter().flat_map(|section| section.store_keys());
         let keys: Vec<&str> = section_keys.chain(&WATCHED_KEYS).copied().collect();
         let new_backoff = || Backoff::new(SETTLE_DELAY, IDLE_POLL_INTERVAL);
-        let (mut backoff, mut has_synced) = (new_backoff(), false);
+        let mut backoff = new_backoff();
         loop {
             let (revision, answers) = (self.kv.revision(), nodes.borrow_and_update().clone());
-            let retry_at = match Box::pin(self.sync(&answers, has_synced, &mut failures)).await {
+            let retry_at = match Box::pin(self.sync(&answers, &mut attempts)).await {
                 Ok(outcome) => {
                     if outcome.is_waiting {
                         poll_request.notify_one();
                     }
                     reporter.set(outcome.faults);
-                    (backoff, has_synced) = (new_backoff(), true);
-                    let next_attempt = failures.values().map(|failure| failure.retry_at).min();
-                    next_attempt.map(|time| time.max(Instant::now() + MIN_RETRY_DELAY))
+                    backoff = new_backoff();
+                    attempts.next_deadline()
                 }
                 Err(error) => {
                     let error = describe_error(&error);
@@ -176,149 +160,121 @@ impl SettingsController {
     async fn sync(
         &self,
         nodes: &NodeAnswers,
-        has_synced_in_term: bool,
-        failures: &mut SectionFailures,
+        attempts: &mut SectionAttempts,
     ) -> Result<SyncOutcome, SyncError> {
         let client = &self.host.create_administrator_client().await?;
-        allow_nodes_to_read(client).await?;
         ensure_definition(client).await?;
         let mut secret = SettingsSecret::read(client, RECORD_NAME).await?;
-        // Commands write the working copy first, so the object that is read first cannot be ahead of it.
         let (revision, stored) = (self.kv.revision(), settings_api(client).get_opt(OBJECT_NAME).await?);
-        let mut previous =
-            secret.parse().or_else(|| stored.is_none().then(initial_record)).unwrap_or_default();
-        let SectionReadings { working_copies, results, mut faults } = self.read_sections(client).await;
         let stored_spec = stored.as_ref().map(|object| SettingValues::from_json(&object.data["spec"]));
-        // Only the command of an earlier agent deletes a working copy without changing the object. If no such agent can
-        // have run, the deletion was a mistake, and the working copy is created again.
-        let vanished = find_vanished_copies(&previous, stored_spec.as_ref(), &working_copies);
-        let is_earlier = |answer: &NodeAnswer| matches!(answer, NodeAnswer::EarlierVersion { .. });
-        if has_synced_in_term && !vanished.is_empty() && !self.host.ask_nodes().await.values().any(is_earlier)
-        {
-            previous.working_copies.extend(vanished);
-        }
-        let mut record = merge(&previous, stored_spec.as_ref(), &working_copies, nodes);
-        let mut object = match (validate_spec(&record.spec.to_json()).pop(), stored) {
-            // A leader of an earlier version checks only the schema.
+        let previous: Option<SettingsRecord> = secret.parse();
+        let values = match &previous {
+            Some(previous) => complete_spec(stored_spec.as_ref(), &previous.spec, nodes),
+            None => self.import_values(client, stored_spec, nodes).await?,
+        };
+        let (mut record, mut faults) = (previous.unwrap_or_default(), Vec::new());
+        let mut object = match (validate_spec(&values.to_json()).pop(), stored) {
+            // A leader of another version can have accepted the value. The last valid values stay in effect.
             (Some(cause), Some(object)) => {
                 faults.push(describe_failure("the cluster", &format!("{}: {}", cause.field, cause.message)));
-                record = SettingsRecord { working_copies, ..previous };
                 object
             }
             (_, stored) => {
-                let object = store_spec(client, stored, &record.spec).await?;
-                let spec = record.spec.to_spec().map_err(ApiError::InvalidResponse)?;
+                let object = store_spec(client, stored, &values).await?;
+                let spec = values.to_spec().map_err(ApiError::InvalidResponse)?;
+                record.spec = values;
                 faults.extend(update_logins(client, &spec, &mut record).await?);
                 secret.write(&record).await?;
+                attempts.set_inputs(self.read_inputs(spec, &object));
                 let revision = api_client::resource_version_number(&object).max(revision);
-                for section in
-                    self.sections.iter().filter(|section| working_copies.contains_key(section.name()))
-                {
+                for section in &self.sections {
                     tokio::select! {
-                        () = self.apply_section(client, &**section, &spec, &mut record, failures) => {}
+                        () = attempts.apply(client, &**section) => {}
                         // A target of backups that does not answer must not delay the owner's next change.
                         () = async {
                             self.wait_for_change(&[OBJECT_STORE_KEY], revision).await;
                             sleep(MIN_RETRY_DELAY).await;
                         } => return Ok(SyncOutcome::default()),
                     }
-                    secret.write(&record).await?;
                 }
                 object
             }
         };
-        faults.extend(failures.iter().map(|(name, failure)| describe_failure(name, &failure.message)));
-        faults.extend(find_cluster_faults(&record, nodes));
-        let (generation, leader) = (object.metadata.generation, self.host.own_name());
-        let inputs =
-            StatusInputs { record: &record, generation, leader, nodes, faults: &faults, results: &results };
+        let readings = self.read_sections(client, attempts).await;
+        faults.extend(readings.faults.into_iter().chain(attempts.list_failures()));
+        let inputs = StatusInputs {
+            spec: &record.spec,
+            published: &readings.published,
+            generation: object.metadata.generation,
+            leader: self.host.own_name(),
+            nodes,
+            faults: &faults,
+            results: &readings.results,
+        };
         let status = inputs.to_status(&object.data["status"], Timestamp::now());
-        let is_waiting = status.get("nodes").is_some();
+        let is_waiting =
+            status.get("nodes").is_some() || nodes.values().flatten().any(|report| report.keeps_page_closed);
         if status != object.data["status"] {
             object.data["status"] = status;
             settings_api(client).replace_status(OBJECT_NAME, &object).await?;
         }
+        faults.extend(attempts.list_undone_edits());
         Ok(SyncOutcome { faults, is_waiting })
     }
 
-    async fn read_sections(&self, client: &ApiClient) -> SectionReadings {
+    /// Returns the spec of a cluster without a record: a new cluster, or data from before the object. A card has its time zone
+    /// from `bramble.toml`.
+    async fn import_values(
+        &self,
+        client: &ApiClient,
+        object: Option<SettingValues>,
+        nodes: &NodeAnswers,
+    ) -> Result<SettingValues, SyncError> {
+        let mut spec = object.unwrap_or_else(|| create_initial_spec(TimeZone::system().iana_name(), nodes));
+        for section in &self.sections {
+            let state = section.read(client).await.map_err(SyncError::Import)?;
+            import_published_values(&mut spec, &SettingValues::from_spec(&state.in_effect));
+        }
+        Ok(spec)
+    }
+
+    fn read_inputs(&self, spec: SettingsSpec, object: &DynamicObject) -> SectionInputs {
+        let read_revision = |name| Some(self.kv.get(&format!("{SECRET_KEY_PREFIX}{name}"))?.mod_revision);
+        SectionInputs {
+            secret_revisions: spec.secret_names().map(read_revision).collect(),
+            command_time: object.annotations().get(COMMAND_TIME_ANNOTATION).cloned(),
+            spec,
+        }
+    }
+
+    async fn read_sections(&self, client: &ApiClient, attempts: &mut SectionAttempts) -> SectionReadings {
         let mut readings = SectionReadings::default();
         for section in &self.sections {
             match section.read(client).await {
                 Ok(state) => {
-                    let values = SettingValues::from_spec(&state.in_effect);
-                    readings.working_copies.insert(section.name().to_owned(), values);
+                    readings.published.append(&mut SettingValues::from_spec(&state.in_effect));
                     readings.results.append(&mut SettingValues::from_json(&state.status));
                 }
                 Err(error) => {
-                    readings.faults.push(describe_failure(section.name(), &describe_error(&*error)))
+                    attempts.forget(&**section);
+                    readings.faults.push(describe_failure(section.name(), &describe_error(&*error)));
                 }
             }
         }
         readings
     }
+}
 
-    async fn apply_section(
-        &self,
-        client: &ApiClient,
-        section: &dyn SettingsSection,
-        spec: &SettingsSpec,
-        record: &mut SettingsRecord,
-        failures: &mut SectionFailures,
-    ) {
-        let read_revision = |name| Some(self.kv.get(&format!("{SECRET_KEY_PREFIX}{name}"))?.mod_revision);
-        let inputs = (spec.clone(), spec.secret_names().map(read_revision).collect());
-        let attempts = match failures.get(section.name()).filter(|failure| failure.inputs == inputs) {
-            Some(failure) if Instant::now() < failure.retry_at => return,
-            failure => failure.map_or(0, |failure| failure.attempts),
-        };
-        let known = record.working_copies.entry(section.name().to_owned()).or_default();
-        match apply_unless_changed(client, section, spec, known).await {
-            Ok(()) => drop(failures.remove(section.name())),
-            Err(error) => {
-                let retry_at = Instant::now() + doubled_delay(MIN_RETRY_DELAY, attempts, MAX_RETRY_DELAY);
-                let message = describe_error(&*error);
-                failures.insert(
-                    section.name(),
-                    SectionFailure { inputs, message, attempts: attempts + 1, retry_at },
-                );
+/// Returns the spec when a leader has created the object and put it into effect.
+pub async fn wait_for_first_status(client: &ApiClient) -> SettingValues {
+    loop {
+        match settings_api(client).get(OBJECT_NAME).await {
+            Ok(object) if object.data["status"].is_object() => {
+                return SettingValues::from_json(&object.data["spec"]);
             }
+            _ => sleep(SETTLE_DELAY / 2).await,
         }
     }
-}
-
-/// Returns when a leader has created the object and put it into effect.
-pub async fn wait_for_first_status(client: &ApiClient) {
-    while !settings_api(client).get(OBJECT_NAME).await.is_ok_and(|object| object.data["status"].is_object()) {
-        sleep(SETTLE_DELAY / 2).await;
-    }
-}
-
-/// Leaves a working copy alone that a command has changed since the merge. The next merge adopts that change.
-async fn apply_unless_changed(
-    client: &ApiClient,
-    section: &dyn SettingsSection,
-    spec: &SettingsSpec,
-    known: &mut SettingValues,
-) -> Result<(), SectionError> {
-    let present = SettingValues::from_spec(&section.read(client).await?.in_effect);
-    if present == *known && section.apply(client, spec).await? {
-        tracing::info!(section = %section.name(), "applied settings");
-        *known = SettingValues::from_spec(&section.read(client).await?.in_effect);
-    }
-    Ok(())
-}
-
-/// A cluster begins with the time zone of its leader, which a card has from `bramble.toml`.
-fn initial_record() -> SettingsRecord {
-    let zone = TimeZone::system();
-    let spec = json!({"timeZone": zone.iana_name().filter(|name| !name.ends_with("UTC"))});
-    let spec = if validate_spec(&spec).is_empty() {
-        SettingValues::from_json(&spec)
-    } else {
-        SettingValues::default()
-    };
-    SettingsRecord { spec, ..SettingsRecord::default() }
 }
 
 async fn store_spec(
@@ -361,11 +317,4 @@ async fn update_logins(
 async fn read_login(client: &ApiClient, name: &str) -> Result<RegistryLogin, SyncError> {
     let entries = read_referenced_secret(client, name).await?;
     serde_json::from_value(json!(entries)).map_err(|_| SyncError::IncompleteLogin(name.to_owned()))
-}
-
-/// For a refused request, this is only the message of the API server.
-fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    let refusal = causes.find_map(|error| error.downcast_ref::<ApiError>());
-    refusal.map_or_else(|| format_error_chain(error), ApiError::user_message)
 }

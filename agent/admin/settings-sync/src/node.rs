@@ -1,14 +1,14 @@
 //! The settings of one node: the last values of the cluster, combined with its `config.toml`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
-use api_client::{ApiClient, ApiError, ResourceApi};
+use api_client::watch::{ListWatch, ObjectEvent};
+use api_client::{ApiClient, ResourceApi};
 use cluster_settings::{
-    ANONYMOUS_FIELD, SECRET_NAMESPACE, SettingValues, SettingsSpec, parse_settings_secret,
+    ANONYMOUS_FIELD, RECORD_NAME, SECRET_NAMESPACE, SettingValues, SettingsSpec, parse_settings_secret,
 };
 use k8s_openapi::api::core::v1::Secret;
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
@@ -18,14 +18,20 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::record::{RECORD_NAME, RegistryLogin, SettingsRecord};
-use crate::rules::faults::{StartFailure, find_node_faults};
-use crate::rules::node_values::{
-    NodeSettingsReport, extends_trust, is_node_field, is_read_at_start, resolve,
-};
+use crate::record::{RegistryLogin, SettingsRecord};
+use crate::rules::faults::describe_start_failure;
+use crate::rules::node_values::{NodeSettingsReport, is_node_field, is_read_at_start, resolve};
 
 /// A write fails while the card is full.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// A cluster keeps its id when it is restored, and gets another incarnation.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterIncarnation {
+    pub cluster_id: String,
+    pub incarnation: u64,
+}
 
 /// What a node knows of the cluster's settings. It is saved on the card for a start without the API.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -33,12 +39,15 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 struct ReceivedSettings {
     /// True until a new member gets its first answer. Its status pages are closed during that time.
     is_unknown: bool,
-    /// True if the pages were closed, and the cluster has since been restored from a backup that lacks this setting.
+    /// True if the pages were closed, and the cluster has since been restored from a backup in which they are open.
     keeps_page_closed: bool,
+    /// The cluster that has closed the pages. It outlives the membership, because a node leaves its cluster before a restore.
+    closed_by: Option<ClusterIncarnation>,
     spec: SettingValues,
     logins: BTreeMap<String, RegistryLogin>,
-    /// Tells a key that the owner has removed from a key that a new card never had.
-    trust_history: BTreeSet<String>,
+    /// After a rollback, the agent of 25db34d3 cannot read a file without this field.
+    #[serde(skip_deserializing)]
+    trust_history: [String; 0],
 }
 
 impl ReceivedSettings {
@@ -46,14 +55,20 @@ impl ReceivedSettings {
         Self { is_unknown: true, ..Self::default() }
     }
 
-    fn replace_with(&mut self, record: SettingsRecord) {
-        let was_closed = self.keeps_page_closed || self.spec.get(ANONYMOUS_FIELD) == Some(&json!(false));
+    fn replace_with(&mut self, record: SettingsRecord, cluster: &ClusterIncarnation) {
+        let is_closed = |spec: &SettingValues| spec.get(ANONYMOUS_FIELD) == Some(&json!(false));
+        // The leader never removes the field, so only an earlier state lacks it.
+        let has_lost_field =
+            (self.keeps_page_closed || is_closed(&self.spec)) && !record.spec.contains_key(ANONYMOUS_FIELD);
+        let closed_by = self.closed_by.take().filter(|closer| closer.cluster_id == cluster.cluster_id);
+        let closed_before_restore = closed_by.filter(|closer| closer != cluster);
         *self = Self {
-            is_unknown: false,
-            keeps_page_closed: was_closed && !record.spec.contains_key(ANONYMOUS_FIELD),
+            keeps_page_closed: !is_closed(&record.spec)
+                && (has_lost_field || closed_before_restore.is_some()),
+            closed_by: is_closed(&record.spec).then(|| cluster.clone()).or(closed_before_restore),
             spec: record.spec.select(is_node_field),
             logins: record.logins,
-            trust_history: std::mem::take(&mut self.trust_history),
+            ..Self::default()
         };
     }
 }
@@ -72,9 +87,17 @@ pub struct ResolvedSettings {
 struct NodeSettingsState {
     received: ReceivedSettings,
     saved: ReceivedSettings,
+    /// The values that the node's services should have started with. A value that has failed causes no further restart.
+    attempted_values: SettingValues,
     /// The values with which the node's services have started.
     start_values: SettingValues,
     start_failure: Option<StartFailure>,
+}
+
+/// Why the services of a node have started without the cluster's values for a top-level field.
+struct StartFailure {
+    name: &'static str,
+    error: String,
 }
 
 pub struct NodeSettings {
@@ -86,7 +109,7 @@ pub struct NodeSettings {
 }
 
 impl NodeSettings {
-    /// Without a saved file, only `config.toml` applies, as it did before the node was upgraded.
+    /// Without a saved file, only `config.toml` applies.
     pub fn load(data_dir: &Path, file_values: SettingValues) -> Arc<Self> {
         let path = data_dir.join("cluster-settings.json");
         let saved = state_file::load_json(&path).map(Option::unwrap_or_default).unwrap_or_else(|_| {
@@ -103,9 +126,16 @@ impl NodeSettings {
 
     /// Deletes the values of the cluster that this node has left, before it becomes a member of any other.
     pub fn forget(&self) -> std::io::Result<()> {
-        sys::ignore_missing(std::fs::remove_file(&self.path))?;
-        self.state.lock().saved = ReceivedSettings::default();
-        self.update(|received| *received = ReceivedSettings::unknown());
+        let closed_by = self.state.lock().received.closed_by.clone();
+        let remaining = ReceivedSettings { closed_by, ..ReceivedSettings::unknown() };
+        self.state.lock().saved = if remaining.closed_by.is_some() {
+            state_file::save_json(&self.path, &remaining, 0o600).map_err(std::io::Error::other)?;
+            remaining.clone()
+        } else {
+            sys::ignore_missing(std::fs::remove_file(&self.path))?;
+            ReceivedSettings::default()
+        };
+        self.update(|received| *received = remaining);
         Ok(())
     }
 
@@ -126,7 +156,7 @@ impl NodeSettings {
         self.save().await;
         let mut state = self.state.lock();
         state.start_values = self.resolve_values(&state.received).select(is_read_at_start);
-        state.start_failure = None;
+        (state.attempted_values, state.start_failure) = (state.start_values.clone(), None);
         self.current()
     }
 
@@ -141,22 +171,25 @@ impl NodeSettings {
 
     pub fn needs_restart(&self) -> bool {
         let state = self.state.lock();
-        state.start_values != self.resolve_values(&state.received).select(is_read_at_start)
+        state.attempted_values != self.resolve_values(&state.received).select(is_read_at_start)
     }
 
     pub fn report(&self) -> NodeSettingsReport {
         let state = self.state.lock();
         let mut in_effect = self.resolve_values(&state.received).select(|field| !is_read_at_start(field));
         in_effect.append(&mut state.start_values.clone());
-        let mut file = self.file_values.clone();
-        if state.received.keeps_page_closed {
-            file.insert(ANONYMOUS_FIELD.to_owned(), json!(false));
-        }
-        NodeSettingsReport { file, in_effect, trust_history: state.received.trust_history.clone() }
+        let keeps_page_closed = state.received.keeps_page_closed;
+        NodeSettingsReport { file: self.file_values.clone(), in_effect, keeps_page_closed }
     }
 
     /// Follows the cluster's values with the node's own client. The last values stay if the Secret is deleted or damaged.
-    pub async fn follow(self: Arc<Self>, client: ApiClient, node: String, faults: ObjectFaultRegistry) {
+    pub async fn follow(
+        self: Arc<Self>,
+        client: ApiClient,
+        cluster: ClusterIncarnation,
+        node: String,
+        faults: ObjectFaultRegistry,
+    ) {
         let settings = self.clone();
         let _finder = faults.add_finder(move || settings.list_faults(&node));
         let mut secrets = ListWatch::new(ResourceApi::<Secret>::namespaced(client, SECRET_NAMESPACE))
@@ -168,21 +201,11 @@ impl NodeSettings {
                 event = secrets.next() => event,
                 () = sleep(SAVE_RETRY_DELAY), if !is_saved => continue,
             };
-            match event {
-                Ok(ObjectEvent::InitApply(secret) | ObjectEvent::Apply(secret)) => {
-                    let record = parse_settings_secret::<SettingsRecord>(&secret);
-                    if let Some(record) = record.filter(|record| record.spec.to_spec().is_ok()) {
-                        self.update(|received| received.replace_with(record));
-                    }
-                }
-                // Nodes lack the permission in a cluster that has never had the object.
-                Err(ListWatchError::InitialListFailed(ApiError::Status(status)))
-                    if status.code == 403
-                        && status.details.as_ref().is_some_and(|details| details.kind == "secrets") =>
-                {
-                    self.update(|received| received.is_unknown = false);
-                }
-                _ => {}
+            if let Ok(ObjectEvent::InitApply(secret) | ObjectEvent::Apply(secret)) = event
+                && let Some(record) = parse_settings_secret::<SettingsRecord>(&secret)
+                && record.spec.to_spec().is_ok()
+            {
+                self.update(|received| received.replace_with(record, &cluster));
             }
         }
     }
@@ -198,7 +221,6 @@ impl NodeSettings {
     fn update(&self, change: impl FnOnce(&mut ReceivedSettings)) {
         let received = &mut self.state.lock().received;
         change(received);
-        received.trust_history.extend(self.file_values.keys().filter(|field| extends_trust(field)).cloned());
         let values = self.resolve_values(received);
         let is_open = values.get(ANONYMOUS_FIELD) == Some(&json!(true));
         self.allows_anonymous.send_if_modified(|was_open| std::mem::replace(was_open, is_open) != is_open);
@@ -228,11 +250,12 @@ impl NodeSettings {
     }
 
     fn list_faults(&self, node: &str) -> Vec<ObjectFault> {
-        let (report, state) = (self.report(), self.state.lock());
-        if state.received.is_unknown {
-            return Vec::new();
-        }
-        find_node_faults(node, &state.received.spec, &report, state.start_failure.as_ref())
+        let state = self.state.lock();
+        state
+            .start_failure
+            .iter()
+            .map(|failure| describe_start_failure(node, failure.name, &failure.error))
+            .collect()
     }
 }
 
@@ -242,10 +265,51 @@ mod tests {
 
     use super::*;
 
-    async fn receive(settings: &NodeSettings, spec: Value) {
+    async fn receive_from(settings: &NodeSettings, cluster_id: &str, incarnation: u64, spec: Value) {
         let record = SettingsRecord { spec: SettingValues::from_json(&spec), ..SettingsRecord::default() };
-        settings.update(|received| received.replace_with(record));
+        let cluster = ClusterIncarnation { cluster_id: cluster_id.to_owned(), incarnation };
+        settings.update(|received| received.replace_with(record, &cluster));
         assert!(settings.save().await);
+    }
+
+    async fn receive(settings: &NodeSettings, spec: Value) {
+        receive_from(settings, "home", 0, spec).await;
+    }
+
+    #[tokio::test]
+    async fn page_stays_closed_after_a_restore_until_the_owner_opens_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let load = || NodeSettings::load(directory.path(), SettingValues::default());
+        let page = |anonymous: bool| json!({"statusPage": {"anonymous": anonymous}});
+        for (cluster_id, backup, stays_closed) in
+            [("home", json!({}), true), ("home", page(true), true), ("other", json!({}), false)]
+        {
+            receive(&load(), page(false)).await;
+            load().forget().unwrap();
+            // The second record has another change, which the leader has written before it has asked this node.
+            for _ in 0..2 {
+                receive_from(&load(), cluster_id, 1, backup.clone()).await;
+                assert_eq!(*load().watch_anonymous_access().borrow(), !stays_closed, "{cluster_id} {backup}");
+                assert_eq!(load().report().keeps_page_closed, stays_closed);
+            }
+            receive_from(&load(), cluster_id, 1, page(false)).await;
+            assert!(!load().report().keeps_page_closed);
+            receive_from(&load(), cluster_id, 1, page(true)).await;
+            assert!(*load().watch_anonymous_access().borrow());
+        }
+    }
+
+    #[tokio::test]
+    async fn saved_file_has_the_fields_that_25db34d3_requires() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = json!({"isUnknown": false, "keepsPageClosed": false, "spec": {"loadBalancer": false},
+            "logins": {}, "trustHistory": ["registries/nas/insecure"]});
+        std::fs::write(directory.path().join("cluster-settings.json"), stored.to_string()).unwrap();
+        let settings = NodeSettings::load(directory.path(), SettingValues::default());
+        assert_eq!(settings.current().load_balancer, Some(false));
+        receive(&settings, json!({})).await;
+        let saved: Value = serde_json::from_slice(&std::fs::read(&settings.path).unwrap()).unwrap();
+        assert!(stored.as_object().unwrap().keys().all(|field| !saved[field].is_null()), "{saved}");
     }
 
     #[tokio::test]
@@ -263,7 +327,7 @@ mod tests {
         receive(&settings, json!({"statusPage": {"anonymous": false}})).await;
         receive(&settings, json!({})).await;
         assert!(!is_open_after_reboot(), "after the restore of an earlier backup");
-        assert_eq!(settings.report().file[ANONYMOUS_FIELD], false);
+        assert!(settings.report().keeps_page_closed);
         receive(&settings, json!({"statusPage": {"anonymous": true}})).await;
         assert!(is_open_after_reboot());
         std::fs::write(&settings.path, "{}").unwrap();
@@ -271,20 +335,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn value_that_is_read_at_the_start_is_a_problem_until_the_restart() {
+    async fn value_that_is_read_at_the_start_causes_one_restart() {
         let directory = tempfile::tempdir().unwrap();
         let settings = NodeSettings::load(directory.path(), SettingValues::default());
         let reasons = || Vec::from_iter(settings.list_faults("node1").into_iter().map(|fault| fault.reason));
         settings.begin_start().await;
         receive(&settings, json!({"podEvictionSeconds": 5, "volumes": {"keepDeleted": false}})).await;
-        assert!(reasons().is_empty() && !settings.current().keeps_deleted_volumes());
+        assert!(!settings.needs_restart() && !settings.current().keeps_deleted_volumes());
         receive(&settings, json!({"podEvictionSeconds": 60, "audit": {"log": "/proc/log"}})).await;
-        assert_eq!(reasons(), ["SettingsNeedRestart"]);
+        assert!(settings.needs_restart() && reasons().is_empty());
         assert_eq!(settings.report().in_effect["podEvictionSeconds"], 5);
         assert_eq!(settings.begin_start().await.pod_eviction_seconds, Some(60));
         settings.record_start_failure("audit", "cannot open".into());
         assert_eq!(reasons(), ["SettingsNotApplied"]);
+        assert!(!settings.needs_restart(), "a value that fails");
         receive(&settings, json!({"podEvictionSeconds": 60})).await;
+        assert!(settings.needs_restart());
+        settings.begin_start().await;
         assert!(reasons().is_empty());
     }
 }

@@ -10,6 +10,7 @@ pub(crate) use rbac::RBAC_GROUP;
 
 use crate::object::{array_at, object_name, str_at};
 use crate::status::{Result, Status};
+use cluster_settings::{RECORD_NAME, SECRET_NAMESPACE};
 use rbac::EscalationError;
 use resources::KindDescriptor;
 use resources::rules::storage::ephemeral_volume_claim;
@@ -272,6 +273,9 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
         {
             NodeDecision::Allow
         }
+        ("", "secrets", "") if is_read && (a.namespace, a.name) == (SECRET_NAMESPACE, RECORD_NAME) => {
+            NodeDecision::Allow
+        }
         (REGISTRY_API_GROUP, "imagerepositories", "") => {
             allow_if(is_read || is_change || ["create", "delete"].contains(&a.verb))
         }
@@ -465,6 +469,7 @@ mod tests {
             "list namespaces",
             "watch configmaps kube-system/bramble-registry",
             "watch configmaps kube-system/coredns-custom",
+            "watch secrets kube-system/bramble-settings",
             "list registry.bramble.io/imagerepositories",
             "update registry.bramble.io/imagerepositories /app",
             "watch secrets default/certificate",
@@ -498,6 +503,9 @@ mod tests {
             "update configmaps kube-system/bramble-registry",
             "deletecollection registry.bramble.io/imagerepositories",
             "get secrets default/for-n2",
+            "get secrets default/bramble-settings",
+            "update secrets kube-system/bramble-settings",
+            "get secrets kube-system/bramble-backup-target",
             "update storage.k8s.io/csinodes /n2",
             "get storage.k8s.io/volumeattachments /for-n2",
             "delete storage.k8s.io/volumeattachments /for-n1",

@@ -1,4 +1,4 @@
-//! `spec.certificates`. The leader uses these fields directly, without a working copy.
+//! `spec.certificates`. The leader uses these fields directly.
 
 use serde::{Deserialize, Serialize};
 

@@ -51,7 +51,7 @@ spec:
                   secretName:
                     description: >-
                       The Secret with the variables of the recovery key, at least RESTIC_REPOSITORY and RESTIC_PASSWORD.
-                      The name bramble-backups selects the target that `kube-config auto-backup enable` has set.
+                      `kube-config auto-backup enable` writes the Secret bramble-backup-target, which the name bramble-backups also selects.
                     type: string
                   node:
                     description: The node that has the disk or the directory, if the target is not a server.
@@ -88,7 +88,7 @@ spec:
                   secretName:
                     description: >-
                       The Secret with the keys url, heartbeat or both, and optionally format (ntfy or json).
-                      The name bramble-notifications selects the URLs that `kube-config notify` has set.
+                      `kube-config notify` writes the Secret bramble-notification-urls, which the name bramble-notifications also selects.
                     type: string
               mutedProblems:
                 description: The ids of the problems that are not sent, and that are listed apart. `kube-config info` shows the ids.
@@ -216,20 +216,20 @@ spec:
                       description: The Secret with the keys username and password. Every node gets both.
                       type: string
               nodeMonitorGraceSeconds:
-                description: The time without a heartbeat until a node is NotReady. The default is 10. Agents read it when they start.
+                description: The time without a heartbeat until a node is NotReady. The default is 10.
                 type: integer
               podEvictionSeconds:
-                description: The time from NotReady until a node's pods are replaced. The default is 5. Agents read it when they start.
+                description: The time from NotReady until a node's pods are replaced. The default is 5.
                 type: integer
                 minimum: 0
               voterReplacementSeconds:
-                description: The time until another node replaces a silent voter. The default is 300. Agents read it when they start.
+                description: The time until another node replaces a silent voter. The default is 300.
                 type: integer
               loadBalancer:
-                description: Whether Bramble serves Services of type LoadBalancer. The default is true. Agents read it when they start.
+                description: Whether Bramble serves Services of type LoadBalancer. The default is true.
                 type: boolean
               ingress:
-                description: The built-in ingress. Agents read these fields when they start.
+                description: The built-in ingress.
                 type: object
                 properties:
                   httpPort:
@@ -243,7 +243,7 @@ spec:
                     type: array
                     items: {type: string}
               audit:
-                description: The audit log of the API. Agents read these fields when they start.
+                description: The audit log of the API.
                 type: object
                 properties:
                   log:
@@ -278,7 +278,7 @@ spec:
                   type: object
                   properties:
                     state:
-                      description: Differs, NoAnswer, or EarlierVersion for an agent that reads only its config.toml.
+                      description: Differs or NoAnswer.
                       type: string
                     inEffect:
                       description: The values that differ from the spec.

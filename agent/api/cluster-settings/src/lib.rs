@@ -1,7 +1,7 @@
 //! The kind ClusterSettings: its fields, their validation, and the functions that read and change its only object.
 //!
-//! The kind is a CustomResourceDefinition, so an earlier agent also serves it. The crate `settings-sync` puts the object into
-//! effect. A part of the agent that stores a working copy of its settings implements [`SettingsSection`].
+//! The object is the only input. The crate `settings-sync` puts it into effect. A part of the agent whose values the leader
+//! checks before they apply implements [`SettingsSection`].
 
 mod certificates;
 mod object;
@@ -15,12 +15,13 @@ pub use certificates::{
     EXTERNAL_ACCOUNT_ID_ENTRY, EXTERNAL_ACCOUNT_KEY_ENTRY, LETS_ENCRYPT_DIRECTORY, TSIG_ALGORITHMS,
 };
 pub use object::{
-    API_GROUP, KIND, OBJECT_NAME, OBJECT_STORE_KEY, PLURAL, change_settings, ensure_definition,
-    has_current_definition, new_object, read_settings, settings_api,
+    API_GROUP, COMMAND_TIME_ANNOTATION, KIND, NotPublishedError, OBJECT_NAME, OBJECT_STORE_KEY, PLURAL,
+    change_settings, ensure_definition, new_object, read_settings, settings_api, wait_until_published,
+    write_referenced_secret,
 };
 pub use section::{
-    SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection, parse_settings_secret,
-    read_referenced_secret,
+    RECORD_NAME, SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection,
+    parse_settings_secret, read_referenced_secret,
 };
 pub use spec::{
     AuditSpec, BackupsSpec, NotificationsSpec, RegistrySpec, SettingsSpec, SharedIngressSpec, StatusPageSpec,

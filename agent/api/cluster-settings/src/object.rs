@@ -1,10 +1,15 @@
 //! Reads and changes the object and its definition. The client has to be an administrator's.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use api_client::{ApiClient, ApiError, ResourceApi};
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, ResourceExt};
 use resources::encoding::yaml::{YamlDocument, YamlError, read_document};
 use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 
+use crate::section::SettingsSecret;
 use crate::spec::SettingsSpec;
 use crate::values::SettingValues;
 
@@ -13,13 +18,23 @@ pub const KIND: &str = "ClusterSettings";
 pub const PLURAL: &str = "clustersettings";
 pub const OBJECT_NAME: &str = "cluster";
 pub const OBJECT_STORE_KEY: &str = "/registry/bramble.io/clustersettings/cluster";
+/// Each command sets it, so that the leader also repeats a failed attempt for a command that repeats the same values.
+pub const COMMAND_TIME_ANNOTATION: &str = "bramble.io/command-time";
 
 /// Raise it with each change of `definition.yaml`. A leader never replaces a later schema, because the API would then
 /// drop the fields that this leader does not know.
-const SCHEMA_REVISION: u32 = 4;
+const SCHEMA_REVISION: u32 = 5;
 const SCHEMA_REVISION_ANNOTATION: &str = "bramble.io/schema-revision";
-/// The leader writes the object a few times after each change.
-const MAX_WRITE_ATTEMPTS: u32 = 10;
+/// The leader writes the object a few times after each change, and creates a deleted object again after two seconds.
+const MAX_WRITE_ATTEMPTS: u32 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the change is stored, but the leader has not put it into effect: `kubectl get clustersettings` shows the cause"
+)]
+pub struct NotPublishedError;
 
 fn api_resource() -> ApiResource {
     ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(API_GROUP, "v1", KIND), PLURAL)
@@ -42,17 +57,12 @@ fn definitions_api(client: &ApiClient) -> ResourceApi<DynamicObject> {
     ResourceApi::all_with(client.clone(), &ApiResource::from_gvk(&kind))
 }
 
-/// False until an agent of this version has led the cluster. Until then, the API drops the newest fields.
-pub async fn has_current_definition(client: &ApiClient) -> Result<bool, ApiError> {
+/// Creates or updates the CustomResourceDefinition.
+pub async fn ensure_definition(client: &ApiClient) -> Result<(), ApiError> {
     let stored = definitions_api(client).get_opt(&format!("{PLURAL}.{API_GROUP}")).await?;
     let revision =
         stored.and_then(|stored| stored.annotations().get(SCHEMA_REVISION_ANNOTATION)?.parse().ok());
-    Ok(revision >= Some(SCHEMA_REVISION))
-}
-
-/// Creates or updates the CustomResourceDefinition.
-pub async fn ensure_definition(client: &ApiClient) -> Result<(), ApiError> {
-    if !has_current_definition(client).await? {
+    if revision < Some(SCHEMA_REVISION) {
         let mut definition = parse_definition().map_err(|error| ApiError::Service(error.into()))?;
         definition["metadata"]["annotations"][SCHEMA_REVISION_ANNOTATION] =
             SCHEMA_REVISION.to_string().into();
@@ -61,27 +71,61 @@ pub async fn ensure_definition(client: &ApiClient) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns an empty spec if the object does not exist, as in a cluster that only earlier agents have led.
+/// Returns an empty spec while the object does not exist.
 pub async fn read_settings(client: &ApiClient) -> Result<SettingsSpec, ApiError> {
     let object = settings_api(client).get_opt(OBJECT_NAME).await?;
     let values = object.map(|object| SettingValues::from_json(&object.data["spec"]));
     values.unwrap_or_default().to_spec().map_err(ApiError::InvalidResponse)
 }
 
-/// Sets the fields that `changes` has. A command first changes the working copy, which also a leader of an earlier version
-/// acts on. If the object does not exist, the leader that creates it takes the change from the working copy.
+/// Sets the fields that `changes` has.
 pub async fn change_settings(client: &ApiClient, changes: &SettingsSpec) -> Result<(), ApiError> {
-    let (api, mut attempts) = (settings_api(client), 1);
-    while let Some(mut object) = api.get_opt(OBJECT_NAME).await? {
-        let mut values = SettingValues::from_json(&object.data["spec"]);
-        SettingValues::from_spec(changes).iter().for_each(|(field, value)| values.adopt(field, value));
-        object.data["spec"] = values.to_json();
-        match api.replace(OBJECT_NAME, &object).await {
-            Err(error) if error.status_code() == Some(409) && attempts < MAX_WRITE_ATTEMPTS => attempts += 1,
-            result => return result.map(drop),
+    repeat_after_conflicts(|| write_changes(client, changes)).await
+}
+
+/// Replaces the entries of a Secret that a command names in the object. The leader's migration can write it at the same time.
+pub async fn write_referenced_secret(
+    client: &ApiClient,
+    name: &'static str,
+    entries: &BTreeMap<String, String>,
+) -> Result<(), ApiError> {
+    repeat_after_conflicts(|| async {
+        SettingsSecret::read(client, name).await?.write_entries(entries.clone()).await
+    })
+    .await
+}
+
+async fn repeat_after_conflicts<F: Future<Output = Result<(), ApiError>>>(
+    write: impl Fn() -> F,
+) -> Result<(), ApiError> {
+    for _ in 1..MAX_WRITE_ATTEMPTS {
+        match write().await {
+            Err(error) if matches!(error.status_code(), Some(404 | 409)) => sleep(POLL_INTERVAL).await,
+            result => return result,
         }
     }
-    Ok(())
+    write().await
+}
+
+async fn write_changes(client: &ApiClient, changes: &SettingsSpec) -> Result<(), ApiError> {
+    let mut object = settings_api(client).get(OBJECT_NAME).await?;
+    let mut values = SettingValues::from_json(&object.data["spec"]);
+    SettingValues::from_spec(changes).iter().for_each(|(field, value)| values.adopt(field, value));
+    object.data["spec"] = values.to_json();
+    object.annotations_mut().insert(COMMAND_TIME_ANNOTATION.to_owned(), jiff::Timestamp::now().to_string());
+    settings_api(client).replace(OBJECT_NAME, &object).await.map(drop)
+}
+
+/// Lets a command wait for the leader, so that the owner's next command finds the change in effect.
+pub async fn wait_until_published<F: Future<Output = bool>>(
+    is_published: impl Fn() -> F,
+) -> Result<(), NotPublishedError> {
+    let poll = async move {
+        while !is_published().await {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(PUBLICATION_TIMEOUT, poll).await.map_err(|_| NotPublishedError)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Working copies: the objects in `kube-system` in which parts of the agent store the settings that they have verified.
-//! Earlier agents read and change only these objects.
+//! Published settings: the objects in `kube-system` in which the leader stores the values that it has checked. They are output
+//! only, and the parts of the agent act on them.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,30 @@ use serde_json::Value;
 use crate::spec::SettingsSpec;
 
 pub const SECRET_NAMESPACE: &str = "kube-system";
+/// The Secret with the settings that each node acts on.
+pub const RECORD_NAME: &str = "bramble-settings";
 const SECRET_FIELD: &str = "settings.json";
 
 /// The status of the object shows its text, so it must not quote a Secret.
 pub type SectionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The fields of the spec that one part of the agent keeps in a working copy. Only the leader calls it.
+/// The fields of the spec that the leader publishes for one part of the agent. Only the leader calls it.
 #[async_trait::async_trait]
 pub trait SettingsSection: Send + Sync {
-    /// A word for messages, such as `backups`. It is also stored.
+    /// A word for messages, such as `backups`.
     fn name(&self) -> &'static str;
+    /// The object with the published values, for messages.
+    fn published_object(&self) -> &'static str;
     /// The keys of the store on which the result of `read` depends.
     fn store_keys(&self) -> &'static [&'static str];
     async fn read(&self, client: &ApiClient) -> Result<SectionState, SectionError>;
-    /// Brings the working copy in line with the spec. Returns whether it had to be changed.
+    /// Checks and publishes the values of the spec. Returns whether the published values had to be changed.
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError>;
 }
 
 #[derive(Default)]
 pub struct SectionState {
-    /// Only the fields of this section. A setting that is off says so, because a missing field counts as unknown.
+    /// The published values. It is empty if they cannot be parsed.
     pub in_effect: SettingsSpec,
     /// Further fields for the status of the object.
     pub status: Value,
@@ -54,7 +58,7 @@ pub fn parse_settings_secret<T: DeserializeOwned>(secret: &Secret) -> Option<T> 
     serde_json::from_slice(&secret.data.as_ref()?.get(SECRET_FIELD)?.0).ok()
 }
 
-/// A Secret with settings in JSON, as it was read through the API.
+/// A Secret with settings, as it was read through the API.
 pub struct SettingsSecret {
     api: ResourceApi<Secret>,
     name: &'static str,
@@ -71,6 +75,12 @@ impl SettingsSecret {
         self.secret.is_some()
     }
 
+    /// A missing Secret is older than any other.
+    pub fn is_newer_than(&self, other: &Self) -> bool {
+        let revision = |this: &Self| this.secret.as_ref().map(api_client::resource_version_number);
+        revision(self) > revision(other)
+    }
+
     /// Returns `None` if the Secret is missing or invalid.
     pub fn parse<T: DeserializeOwned>(&self) -> Option<T> {
         self.secret.as_ref().and_then(parse_settings_secret)
@@ -79,9 +89,17 @@ impl SettingsSecret {
     /// Writes nothing if the content stays the same. Fails if the Secret was changed since it was read.
     pub async fn write(&mut self, settings: &impl Serialize) -> Result<(), ApiError> {
         let bytes = serde_json::to_vec(settings).map_err(|error| ApiError::Service(error.into()))?;
+        self.write_entries([(SECRET_FIELD.to_owned(), bytes)]).await
+    }
+
+    /// Replaces all entries, as [`Self::write`] does.
+    pub async fn write_entries(
+        &mut self,
+        entries: impl IntoIterator<Item = (String, impl Into<Vec<u8>>)>,
+    ) -> Result<(), ApiError> {
         let mut secret = self.secret.clone().unwrap_or_default();
         secret.metadata.name = Some(self.name.to_owned());
-        secret.data = Some([(SECRET_FIELD.to_owned(), ByteString(bytes))].into());
+        secret.data = Some(entries.into_iter().map(|(key, value)| (key, ByteString(value.into()))).collect());
         self.secret = Some(match &self.secret {
             Some(stored) if *stored == secret => secret,
             Some(_) => self.api.replace(self.name, &secret).await?,

@@ -128,7 +128,7 @@ impl CertificatesSpec {
         validate_spec(&json!({"certificates": self}))
     }
 
-    /// Returns `None` unless certificates may be ordered. A leader of an earlier version also stores invalid values.
+    /// Returns `None` unless certificates may be ordered.
     pub fn active_acme(&self) -> Option<&AcmeSpec> {
         self.acme.as_ref().filter(|acme| acme.enabled && self.validate().is_empty())
     }

@@ -1,4 +1,4 @@
-//! A spec as a flat list of fields, so that the same rules compare and merge all settings.
+//! A spec as a flat list of fields, so that the same rules apply to all settings.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};

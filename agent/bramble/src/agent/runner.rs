@@ -56,6 +56,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
         () = agent.data_release_request.notified() => is_data_moving = true,
         Err(error) = data_gate::watch_data_disk(&config) => return Err(error),
         () = agent.follow_registry_settings() => {}
+        () = agent.restart_for_changed_settings() => {}
         () = agent.keep_node_running() => {}
         () = notify_systemd_watchdog() => {}
         result = process::wait_for_stop_signal() => result?,

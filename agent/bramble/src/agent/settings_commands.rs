@@ -2,16 +2,22 @@
 
 use std::time::Duration;
 
-use agent_socket::{FloatingAddressList, FloatingAddressRequest, MuteRequest, NotifyRequest, NotifyStatus};
+use agent_socket::{
+    FloatingAddressList, FloatingAddressRequest, MuteRequest, NotifyRequest, NotifyStatus, ProgressReporter,
+};
 use anyhow::{Context, Result};
 use api_client::ApiClient;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::NodeAgent;
 use crate::maintenance::notifier::is_notifier_problem;
 
 /// After this time, a new member continues with closed status pages until the settings arrive.
 const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first node restarts after this time, in which the client that has changed a setting finishes its other writes.
+const FIRST_RESTART_DELAY: Duration = Duration::from_secs(2);
+/// The time between the restarts of two nodes, so that the other nodes keep the majority and serve the sites.
+const RESTART_INTERVAL: Duration = Duration::from_secs(10);
 
 impl NodeAgent {
     pub async fn run_floating_address_command(
@@ -50,6 +56,28 @@ impl NodeAgent {
         }
     }
 
+    /// Restarts the node's services after a change of a setting that they read at their start. Containers keep running.
+    pub(super) async fn restart_for_changed_settings(&self) {
+        let mut settings = self.settings.subscribe();
+        while settings.changed().await.is_ok() {
+            let Some(earlier_nodes) = self.find_restart_position().await else { continue };
+            sleep(FIRST_RESTART_DELAY + RESTART_INTERVAL * earlier_nodes).await;
+            let _change = self.change_lock.lock().await;
+            if let Err(error) = self.restart_if_settings_differ().await {
+                tracing::warn!(error = format_args!("{error:#}"), "cannot start node with changed settings");
+            }
+        }
+    }
+
+    /// The nodes restart in the order of their names. Returns `None` if this node needs no restart.
+    async fn find_restart_position(&self) -> Option<u32> {
+        // A start that is in progress may have read the earlier values.
+        let _change = self.change_lock.lock().await;
+        let node = self.running_node().filter(|_| self.settings.needs_restart())?;
+        let members = node.roster.get();
+        members.iter().filter(|member| member.name < node.state.member.name).count().try_into().ok()
+    }
+
     pub(super) fn delete_cluster_files(&self) -> Result<()> {
         self.files.delete_cluster_files()?;
         self.settings.forget().context("cannot delete the saved settings of the cluster")
@@ -64,21 +92,32 @@ impl NodeAgent {
     /// Lets a node that has just joined or restored a cluster use all its settings. The caller holds `change_lock`.
     pub(super) async fn adopt_cluster_settings(&self) -> Result<()> {
         self.wait_for_first_settings().await;
-        if !self.settings.needs_restart() {
-            return Ok(());
-        }
-        if let Some(node) = self.replace_status(Default::default()).running_node {
-            node.stop().await;
-        }
+        self.restart_if_settings_differ().await
+    }
+
+    /// The caller holds `change_lock`.
+    async fn restart_if_settings_differ(&self) -> Result<()> {
+        let Some(node) = self.running_node().filter(|_| self.settings.needs_restart()) else { return Ok(()) };
+        tracing::info!(node = %node.state.member.name, "restarting node for changed settings");
+        self.replace_status(Default::default());
+        node.stop().await;
+        drop(node);
         // `keep_node_running` repeats a start that fails.
         self.restart_request.notify_one();
         self.start_from_files(false).await
     }
 
     /// Waits until the first leader has created the object, so that the owner's next command can apply a file.
-    pub(super) async fn wait_for_settings_object(&self) -> Result<()> {
+    pub(super) async fn wait_for_settings_object(&self, progress: &ProgressReporter) -> Result<()> {
         let client = self.administrator_access()?.create_client().await?;
-        let _ = timeout(FIRST_SETTINGS_TIMEOUT, settings_sync::wait_for_first_status(&client)).await;
+        let spec = timeout(FIRST_SETTINGS_TIMEOUT, settings_sync::wait_for_first_status(&client)).await;
+        let copied = spec.unwrap_or_default().select(|field| self.config.shared_values.contains_key(field));
+        if !copied.is_empty() {
+            progress.report(format!(
+                "These keys of config.toml now apply to all nodes, until you remove them with `kubectl edit clustersettings`: {}",
+                settings_sync::describe_file_keys(copied.keys())
+            ));
+        }
         self.wait_for_first_settings().await;
         Ok(())
     }

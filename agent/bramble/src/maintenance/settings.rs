@@ -1,22 +1,20 @@
 //! Connects the controller of the object ClusterSettings to the control plane and to the other nodes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ApiClient;
-use axum::body::Body;
 use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
-use bramble_control_plane::peers::member_client::{EarlierAgentError, MemberClient};
+use bramble_control_plane::peers::member_client::MemberClient;
 use cluster::members::ClusterMember;
 use cluster_settings::SettingsSection;
 use futures::future::join_all;
-use http::{Request, header};
-use settings_sync::{NodeAnswer, NodeSettings, SettingsController, SettingsHost};
-use tokio::net::TcpStream;
+use settings_sync::{
+    ClusterIncarnation, NodeAnswers, NodeSettings, NodeSettingsReport, SettingsController, SettingsHost,
+};
 use tokio::time::timeout;
 
 use super::store_waits::run_while_leading;
@@ -32,19 +30,20 @@ pub fn settings_report_router(settings: Arc<NodeSettings>) -> Router {
 pub fn start_settings(
     plane: &ControlPlane,
     settings: &Arc<NodeSettings>,
-    status_port: u16,
+    cluster: ClusterIncarnation,
     sections: Vec<Arc<dyn SettingsSection>>,
 ) {
     let (spawner, members, faults) =
         (plane.task_spawner(), plane.members.clone(), plane.faults.objects.clone());
     let client = ApiClient::new(plane.client.clone());
-    spawner.spawn_until_shutdown(settings.clone().follow(client, members.own_name.clone(), faults.clone()));
-    let host = AgentSettingsHost {
-        members,
-        access: plane.administrator_access(),
-        settings: settings.clone(),
-        status_port,
-    };
+    spawner.spawn_until_shutdown(settings.clone().follow(
+        client,
+        cluster,
+        members.own_name.clone(),
+        faults.clone(),
+    ));
+    let host =
+        AgentSettingsHost { members, access: plane.administrator_access(), settings: settings.clone() };
     let controller =
         SettingsController { host: Box::new(host), kv: Arc::new(plane.store.clone()), sections, faults };
     let store_status = plane.store.status();
@@ -55,32 +54,14 @@ struct AgentSettingsHost {
     members: MemberClient,
     access: AdministratorAccess,
     settings: Arc<NodeSettings>,
-    status_port: u16,
 }
 
 impl AgentSettingsHost {
-    async fn ask_node(&self, member: &ClusterMember) -> NodeAnswer {
-        if member.name == self.members.own_name {
-            return NodeAnswer::Report(self.settings.report());
+    async fn ask_node(&self, name: &str) -> Option<NodeSettingsReport> {
+        if name == self.members.own_name {
+            return Some(self.settings.report());
         }
-        match self.members.get_report(&member.name, REPORT_PATH).await {
-            Ok(report) => NodeAnswer::Report(report),
-            Err(error) if error.is::<EarlierAgentError>() => {
-                let is_closed = !self.settings.current().allows_anonymous();
-                NodeAnswer::EarlierVersion {
-                    has_open_page: is_closed && self.is_page_open(member).await == Some(true),
-                }
-            }
-            Err(_) => NodeAnswer::NoAnswer,
-        }
-    }
-
-    /// The metrics are closed together with the pages, and cost the node least.
-    async fn is_page_open(&self, member: &ClusterMember) -> Option<bool> {
-        let stream = TcpStream::connect((*member.addresses.first()?, self.status_port)).await.ok()?;
-        let request =
-            Request::head("/metrics").header(header::HOST, &member.name).body(Body::empty()).ok()?;
-        Some(tcp_connections::send_http_request(stream, request).await.ok()?.status().is_success())
+        timeout(ANSWER_TIMEOUT, self.members.get_report(name, REPORT_PATH)).await.ok()?.ok()
     }
 }
 
@@ -94,10 +75,10 @@ impl SettingsHost for AgentSettingsHost {
         self.access.create_client().await.map_err(std::io::Error::other)
     }
 
-    async fn ask_nodes(&self) -> BTreeMap<String, NodeAnswer> {
+    async fn ask_nodes(&self) -> NodeAnswers {
         let ask = |member: ClusterMember| async move {
-            let answer = timeout(ANSWER_TIMEOUT, self.ask_node(&member)).await;
-            (member.name, answer.unwrap_or(NodeAnswer::NoAnswer))
+            let answer = self.ask_node(&member.name).await;
+            (member.name, answer)
         };
         let members = self.members.roster.get().to_vec();
         join_all(members.into_iter().map(ask)).await.into_iter().collect()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_socket::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 use api_client::{ApiClient, ApiError, ResourceApi};
-use cluster_settings::{SettingsSpec, change_settings};
+use cluster_settings::{SettingsSpec, change_settings, read_settings, wait_until_published};
 use k8s_openapi::api::core::v1::Service;
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::address_check::find_silent_router;
 use crate::error::AddressError;
-use crate::settings::{AddressSection, AddressSettingsError, read_namespace};
+use crate::settings::{AddressSection, AddressSettingsError, read_published};
 
 /// How long a command waits until a node holds a new cluster address.
 const ACQUISITION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,28 +27,40 @@ impl AddressSection {
         client: &ApiClient,
         request: FloatingAddressRequest,
     ) -> Result<FloatingAddressList, AddressSettingsError> {
-        let namespace = read_namespace(client).await?;
-        let mut settings = FloatingAddressSettings::from_namespace(&namespace);
-        match request {
-            FloatingAddressRequest::List => {}
+        let settings = match request {
+            FloatingAddressRequest::List => read_published(client).await?,
             FloatingAddressRequest::SetClusterAddress(address) => {
-                settings.cluster_address = address;
-                settings = self.store(client, &namespace, settings).await?;
                 let cluster_address = Some(address.map(|address| address.to_string()).unwrap_or_default());
-                change_settings(client, &SettingsSpec { cluster_address, ..SettingsSpec::default() }).await?;
+                let settings =
+                    self.change(client, SettingsSpec { cluster_address, ..SettingsSpec::default() }).await?;
                 if let Some(address) = address {
                     self.wait_until_held(address).await?;
                 }
+                settings
             }
             FloatingAddressRequest::SetPool(text) => {
-                settings.pool = text.map(|text| text.parse()).transpose()?;
-                settings = self.store(client, &namespace, settings).await?;
-                let address_pool =
-                    Some(settings.pool.as_ref().map(AddressPool::to_string).unwrap_or_default());
-                change_settings(client, &SettingsSpec { address_pool, ..SettingsSpec::default() }).await?;
+                let pool = text.map(|text| text.parse::<AddressPool>()).transpose()?;
+                let address_pool = Some(pool.map(|pool| pool.to_string()).unwrap_or_default());
+                self.change(client, SettingsSpec { address_pool, ..SettingsSpec::default() }).await?
             }
-        }
+        };
         Ok(self.describe_addresses(client, &settings).await?)
+    }
+
+    /// Does the leader's check first, which keeps a wrong address out of the object. Returns the published settings.
+    async fn change(
+        &self,
+        client: &ApiClient,
+        changes: SettingsSpec,
+    ) -> Result<FloatingAddressSettings, AddressSettingsError> {
+        let mut spec = read_settings(client).await?;
+        spec.cluster_address = changes.cluster_address.clone().or(spec.cluster_address);
+        spec.address_pool = changes.address_pool.clone().or(spec.address_pool);
+        let wanted = self.check(&read_published(client).await?, spec.floating_addresses()?).await?;
+        change_settings(client, &changes).await?;
+        wait_until_published(|| async { read_published(client).await.is_ok_and(|found| found == wanted) })
+            .await?;
+        Ok(wanted)
     }
 
     async fn wait_until_held(&self, address: IpAddr) -> Result<(), AddressSettingsError> {

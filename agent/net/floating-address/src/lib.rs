@@ -2,7 +2,7 @@
 //!
 //! The agent publishes an [`AddressPlan`], and [`run_address_election`] decides with the other nodes of the same link
 //! which of them holds each address. They use neither the API nor Raft for that, so addresses also move while the cluster
-//! has no majority. Nothing is written to disk. [`AddressSection`] checks and stores the addresses that the owner chooses.
+//! has no majority. Nothing is written to disk. [`AddressSection`] checks and publishes the addresses that the owner chooses.
 //!
 //! This is not VRRP, whose nodes both keep an address if they cannot hear each other, and move it whenever an agent
 //! restarts. `docs/internals/network.md` describes the protocol.

@@ -1,12 +1,11 @@
-//! `spec.clusterAddress` and `spec.addressPool` of the object ClusterSettings. Annotations of a Namespace are their working copy.
+//! `spec.clusterAddress` and `spec.addressPool` of the object ClusterSettings. The leader publishes them as annotations of a Namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
-use cluster_settings::{SectionError, SectionState, SettingsSection, SettingsSpec};
+use cluster_settings::{NotPublishedError, SectionError, SectionState, SettingsSection, SettingsSpec};
 use k8s_openapi::api::core::v1::Namespace;
-use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use resources::rules::floating_addresses::{
     ADDRESS_POOL_ANNOTATION, AddressPool, CLUSTER_ADDRESS_ANNOTATION, FloatingAddressError,
@@ -19,14 +18,12 @@ use crate::address_check::{ensure_addresses_are_free, find_reserved_addresses};
 use crate::error::AddressError;
 use crate::plan::AddressStatuses;
 
-/// `kubectl replace` of the Namespace removes this annotation together with the addresses, and a command leaves it. So the
-/// leader can tell an accident from an intended removal.
-const MARKER_ANNOTATION: &str = "bramble.io/addresses-from";
-
 #[derive(Debug, thiserror::Error)]
 pub enum AddressSettingsError {
     #[error("cannot read or store the addresses of the cluster")]
     Api(#[from] ApiError),
+    #[error(transparent)]
+    NotPublished(#[from] NotPublishedError),
     #[error(transparent)]
     Invalid(#[from] FloatingAddressError),
     #[error(transparent)]
@@ -36,8 +33,8 @@ pub enum AddressSettingsError {
     #[error("the pool has only the network's own address or its broadcast address")]
     OnlyReservedAddresses,
     #[error(
-        "an address pool needs the built-in load balancer: remove loadBalancer from the cluster's settings and load_balancer \
-         from /etc/bramble/config.toml, and restart the agents"
+        "an address pool needs the built-in load balancer: remove loadBalancer from the cluster's settings. If \
+         /etc/bramble/config.toml has load_balancer, remove that key too, and restart the agent"
     )]
     NoLoadBalancer,
     #[error("{0} is set, but no node holds it yet (kube-config info shows problems)")]
@@ -54,14 +51,12 @@ pub struct AddressSection {
 }
 
 impl AddressSection {
-    /// Stores changed settings, unless a machine uses one of the added addresses. Returns the stored settings.
-    pub(crate) async fn store(
+    /// Fails if a machine uses one of the added addresses. Returns the settings without the addresses that no machine can have.
+    pub(crate) async fn check(
         &self,
-        client: &ApiClient,
-        namespace: &Namespace,
+        present: &FloatingAddressSettings,
         mut settings: FloatingAddressSettings,
     ) -> Result<FloatingAddressSettings, AddressSettingsError> {
-        let present = FloatingAddressSettings::from_namespace(namespace);
         if let Some(pool) = settings.pool.as_mut().filter(|pool| Some(&**pool) != present.pool.as_ref()) {
             if !self.has_load_balancer {
                 return Err(AddressSettingsError::NoLoadBalancer);
@@ -70,27 +65,13 @@ impl AddressSection {
             *pool = without_addresses(pool, &reserved).ok_or(AddressSettingsError::OnlyReservedAddresses)?;
         }
         settings.validate()?;
-        let addresses = list_addresses(&settings);
-        if settings == present && (addresses.is_empty() || has_marker(namespace)) {
-            return Ok(settings);
-        }
-        let added = &addresses - &list_addresses(&present);
+        let added = &list_addresses(&settings) - &list_addresses(present);
         if let Some((address, node)) =
             (self.list_members)().into_iter().find(|(address, _)| added.contains(address))
         {
             return Err(AddressSettingsError::UsedByNode { address, node });
         }
         ensure_addresses_are_free(self.node_address, &added).await?;
-        // The check takes seconds, in which a command can change the other setting.
-        let mut annotations = json!({MARKER_ANNOTATION: "clustersettings/cluster"});
-        if settings.cluster_address != present.cluster_address {
-            annotations[CLUSTER_ADDRESS_ANNOTATION] = json!(settings.cluster_address);
-        }
-        if settings.pool != present.pool {
-            annotations[ADDRESS_POOL_ANNOTATION] = json!(settings.pool.as_ref().map(AddressPool::to_string));
-        }
-        let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
-        ResourceApi::<Namespace>::all(client.clone()).patch(SETTINGS_NAMESPACE, &patch).await?;
         Ok(settings)
     }
 }
@@ -101,35 +82,42 @@ impl SettingsSection for AddressSection {
         "addresses"
     }
 
+    fn published_object(&self) -> &'static str {
+        "the Namespace kube-system"
+    }
+
     fn store_keys(&self) -> &'static [&'static str] {
         &["/registry/core/namespaces/kube-system"]
     }
 
     async fn read(&self, client: &ApiClient) -> Result<SectionState, SectionError> {
-        let namespace = read_namespace(client).await?;
-        let settings = FloatingAddressSettings::from_namespace(&namespace);
-        let removed = has_marker(&namespace).then(String::new);
+        let settings = read_published(client).await?;
         let in_effect = SettingsSpec {
-            cluster_address: settings.cluster_address.map(|address| address.to_string()).or(removed.clone()),
-            address_pool: settings.pool.map(|pool| pool.to_string()).or(removed),
+            cluster_address: settings.cluster_address.map(|address| address.to_string()),
+            address_pool: settings.pool.map(|pool| pool.to_string()),
             ..SettingsSpec::default()
         };
         Ok(SectionState { in_effect, ..SectionState::default() })
     }
 
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError> {
-        let namespace = read_namespace(client).await?;
-        let stored = self.store(client, &namespace, spec.floating_addresses()?).await?;
-        Ok(stored != FloatingAddressSettings::from_namespace(&namespace))
+        let present = read_published(client).await?;
+        let wanted = self.check(&present, spec.floating_addresses()?).await?;
+        if wanted != present {
+            let annotations = json!({
+                CLUSTER_ADDRESS_ANNOTATION: wanted.cluster_address,
+                ADDRESS_POOL_ANNOTATION: wanted.pool.as_ref().map(AddressPool::to_string),
+            });
+            let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+            ResourceApi::<Namespace>::all(client.clone()).patch(SETTINGS_NAMESPACE, &patch).await?;
+        }
+        Ok(wanted != present)
     }
 }
 
-pub(crate) async fn read_namespace(client: &ApiClient) -> Result<Namespace, ApiError> {
-    ResourceApi::<Namespace>::all(client.clone()).get(SETTINGS_NAMESPACE).await
-}
-
-fn has_marker(namespace: &Namespace) -> bool {
-    namespace.annotations().contains_key(MARKER_ANNOTATION)
+pub(crate) async fn read_published(client: &ApiClient) -> Result<FloatingAddressSettings, ApiError> {
+    let namespace = ResourceApi::<Namespace>::all(client.clone()).get(SETTINGS_NAMESPACE).await?;
+    Ok(FloatingAddressSettings::from_namespace(&namespace))
 }
 
 fn list_addresses(settings: &FloatingAddressSettings) -> BTreeSet<IpAddr> {

@@ -1,10 +1,7 @@
 //! The remedies in a cluster that still has an older agent.
 
-use serde_json::json;
-
 use super::{install_agent, old_agent_path, upgrade_agent};
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
-use crate::state::settings::{patch_command, read_page_status};
 
 drills! {
     #[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --full"]
@@ -13,17 +10,8 @@ drills! {
         install_agent(&cluster, 2, &old_agent_path());
         cluster
     } run_in_turn {
-        open_status_page => [StatusPageOpen],
         new_ranges => [],
     }
-}
-
-fn open_status_page(drill: &mut DrillRun<'_>) {
-    const FILE: &str = "/etc/bramble/config.toml";
-    drill.run(&patch_command(&json!({"statusPage": {"anonymous": false}})));
-    drill.probe(|cluster| read_page_status(cluster, &cluster.node_address(2)) == "401");
-    drill.can_correct_file(FILE, &format!("sed -i '1i status_page.anonymous = false' {FILE}"));
-    drill.repair();
 }
 
 /// The command cannot know the version of a node that does not answer. Such a node follows after its upgrade.

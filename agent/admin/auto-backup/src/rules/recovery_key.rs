@@ -105,6 +105,11 @@ impl RecoveryKey {
         Ok(key)
     }
 
+    /// Returns the entries of a Secret that [`Self::from_variables`] reads.
+    pub(crate) fn into_variables(self) -> BTreeMap<String, String> {
+        self.0
+    }
+
     pub fn to_text(&self) -> String {
         text::format_variables(&self.0)
     }

@@ -11,9 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::recovery_key::RecoveryKey;
 use crate::error::{AutoBackupError, Result};
 
-/// The Secret with the [`BackupSettings`].
-pub(crate) const SECRET_NAME: &str = "bramble-backups";
-/// Keeps the recovery key of `kube-config auto-backup enable` while the object turns backups off or names another target.
+/// The Secret in which the leader publishes the [`BackupSettings`].
+pub(crate) const PUBLISHED_SECRET_NAME: &str = "bramble-backups";
+/// The Secret that `kube-config auto-backup enable` writes. An object that names no Secret, or the published Secret, also
+/// selects it.
+pub(crate) const COMMAND_SECRET_NAME: &str = "bramble-backup-target";
+/// Stored clusters can have the recovery key of a command here, while the object turns backups off or names another target.
 pub(crate) const PREVIOUS_SECRET_NAME: &str = "bramble-backups-previous";
 const DEFAULT_TIME: Time = Time::constant(2, 0, 0, 0);
 const DEFAULT_RETENTION: BackupRetention = BackupRetention { daily: 7, weekly: 4, monthly: 6 };
@@ -47,16 +50,25 @@ pub(crate) struct BackupSchedule {
 pub(crate) struct BackupSettings {
     pub target: BackupTarget,
     pub schedule: BackupSchedule,
-    /// The owner's Secret from which the key was copied. Each change by an earlier agent removes it.
+    /// The Secret that the object names, unless that is the published Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// False in stored settings that can be the only copy of the key.
+    #[serde(default)]
+    pub is_output: bool,
+}
+
+impl BackupSettings {
+    pub(crate) fn has_key_of_command(&self) -> bool {
+        self.source.as_deref().is_none_or(|name| name == COMMAND_SECRET_NAME)
+    }
 }
 
 /// `settings` is `None` while backups are off.
 pub(crate) fn describe_as_spec(settings: Option<&BackupSettings>) -> SettingsSpec {
-    let backups = settings.map(|BackupSettings { target, schedule, source }| BackupsSpec {
+    let backups = settings.map(|BackupSettings { target, schedule, source, .. }| BackupsSpec {
         enabled: true,
-        secret_name: Some(source.as_deref().unwrap_or(SECRET_NAME).to_owned()),
+        secret_name: Some(source.as_deref().unwrap_or(PUBLISHED_SECRET_NAME).to_owned()),
         node: target.key.local_path().map(|_| target.node.clone()),
         time: Some(schedule.time.strftime("%H:%M").to_string()),
         time_zone: Some(schedule.time_zone.clone()),
@@ -69,9 +81,12 @@ pub(crate) fn describe_as_spec(settings: Option<&BackupSettings>) -> SettingsSpe
 }
 
 impl BackupSchedule {
-    pub(crate) fn from_spec(spec: &BackupsSpec, default_zone: &str) -> Result<Self> {
-        let BackupsSpec { time, time_zone, keep_daily, keep_weekly, keep_monthly, images, .. } = spec.clone();
-        let time_zone = time_zone.unwrap_or_else(|| default_zone.to_owned());
+    /// `present` is `None` for backups that are newly turned on.
+    pub(crate) fn from_spec(spec: &SettingsSpec, present: Option<&Self>) -> Result<Self> {
+        let BackupsSpec { time, time_zone, keep_daily, keep_weekly, keep_monthly, images, .. } =
+            spec.backups.clone().unwrap_or_default();
+        let time_zone = time_zone.unwrap_or_else(|| spec.default_time_zone().to_owned());
+        let images = images.or(present.map_or(Some(true), |present| present.images));
         Self::change(
             None,
             &AutoBackupChanges { key: None, time, time_zone, keep_daily, keep_weekly, keep_monthly, images },

@@ -1,11 +1,11 @@
-//! The leader's part of `kube-config auto-backup`, and the storage of the settings.
+//! The leader's part of `kube-config auto-backup`.
 
 use agent_socket::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, ClaimBackupStatus,
     ProgressReporter,
 };
 use api_client::ResourceApi;
-use cluster_settings::{SettingsSecret, parse_settings_secret};
+use cluster_settings::{SettingsSecret, parse_settings_secret, read_referenced_secret, wait_until_published};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube_core::ResourceExt;
@@ -21,10 +21,10 @@ use crate::rules::failure::FailureCause;
 use crate::rules::record::BackupRecord;
 use crate::rules::recovery_key::{PASSWORD_VARIABLE, RecoveryKey, SSH_HOST_VARIABLE};
 use crate::rules::settings::{
-    BackupSchedule, BackupSettings, BackupTarget, PREVIOUS_SECRET_NAME, SECRET_NAME, describe_as_spec,
+    BackupSchedule, BackupSettings, BackupTarget, COMMAND_SECRET_NAME, PREVIOUS_SECRET_NAME, describe_as_spec,
 };
 
-/// Where the store has the Secret with the settings.
+/// Where the store has the Secret with the published settings.
 pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-backups";
 
 impl BackupService {
@@ -35,7 +35,7 @@ impl BackupService {
         request: LeaderRequest,
         progress: &ProgressReporter,
     ) -> Result<Value> {
-        use AutoBackupRequest::{Check, Enable, Key, List, Run, Status};
+        use AutoBackupRequest::{Check, Disable, Enable, Key, List, Run, Status};
         use LeaderRequest::{Command, ContinueAfterRestore, Download, ListForRestore};
         let _lock = match request {
             Command(Status | Key | Run | Check) => None,
@@ -47,7 +47,8 @@ impl BackupService {
             }
             _ => {
                 self.interruption.notify_waiters();
-                Some(self.lock_repository(progress).await)
+                // The leader needs the lock to turn backups off.
+                Some(self.lock_repository(progress).await).filter(|_| !matches!(request, Command(Disable)))
             }
         };
         Ok(match request {
@@ -59,7 +60,7 @@ impl BackupService {
                 let target = BackupTarget { key, node: sender.to_owned() };
                 let present = self.read_settings()?;
                 let source = present.source.filter(|_| present.target.key == target.key);
-                self.write_settings(&BackupSettings { target, schedule: present.schedule, source }).await?;
+                self.store_settings(target, present.schedule, source).await?;
                 let mut record = BackupRecord::after_restore(Timestamp::now());
                 record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
                 json!(self.write_record(&record).await?)
@@ -109,10 +110,29 @@ impl BackupService {
         Ok(secret.as_ref().and_then(parse_settings_secret).ok_or(FailureCause::InvalidSettings)?)
     }
 
-    async fn write_settings(&self, settings: &BackupSettings) -> Result<()> {
+    /// Writes the object, and waits until the settings are published. Without a `source`, the key goes into the command's Secret.
+    async fn store_settings(
+        &self,
+        target: BackupTarget,
+        schedule: BackupSchedule,
+        source: Option<String>,
+    ) -> Result<()> {
         let client = self.create_client().await?;
-        SettingsSecret::read(&client, SECRET_NAME).await?.write(settings).await?;
-        Ok(cluster_settings::change_settings(&client, &describe_as_spec(Some(settings))).await?)
+        let source = source.or(Some(COMMAND_SECRET_NAME.to_owned()));
+        let mut settings = BackupSettings { target, schedule, source, is_output: true };
+        *self.checked_settings.lock() = Some(settings.clone());
+        if settings.has_key_of_command() {
+            let variables = settings.target.key.clone().into_variables();
+            cluster_settings::write_referenced_secret(&client, COMMAND_SECRET_NAME, &variables).await?;
+        }
+        cluster_settings::change_settings(&client, &describe_as_spec(Some(&settings))).await?;
+        let spec = cluster_settings::read_settings(&client).await?;
+        settings.schedule = BackupSchedule::from_spec(&spec, Some(&settings.schedule))?;
+        let result =
+            wait_until_published(|| async { self.read_settings().is_ok_and(|found| found == settings) })
+                .await;
+        *self.checked_settings.lock() = None;
+        Ok(result?)
     }
 
     /// A target is stored only after restic has opened it.
@@ -142,15 +162,14 @@ impl BackupService {
             }
             None => present?.target,
         };
-        let settings = BackupSettings { target, schedule, source };
-        self.write_settings(&settings).await?;
+        self.store_settings(target.clone(), schedule, source).await?;
         let sets_retention = changes.keep_daily.or(changes.keep_weekly).or(changes.keep_monthly).is_some();
         if sets_retention && self.read_record().is_target_full() {
             let mut history = self.read_history();
             history.allow_expiry_of_inherited();
             self.write_history(&history).await?;
         }
-        Ok(settings.target.key)
+        Ok(target.key)
     }
 
     /// Completes the target's key with the password and the key of its SSH server.
@@ -183,24 +202,26 @@ impl BackupService {
     /// Returns the recovery key, of which the cluster keeps no copy of its own.
     async fn disable_by_command(&self) -> Result<Option<String>> {
         let client = self.create_client().await?;
-        let previous = SettingsSecret::read(&client, PREVIOUS_SECRET_NAME).await?;
-        let settings = self.read_settings().ok().or_else(|| previous.parse());
-        if self.is_enabled() {
-            self.disable().await?;
-        }
+        let published = self.read_settings().ok();
         cluster_settings::change_settings(&client, &describe_as_spec(None)).await?;
-        if settings.as_ref().is_some_and(|settings| settings.source.is_none()) {
-            previous.delete().await?;
+        wait_until_published(|| async { !self.is_enabled() }).await?;
+        let key = match published {
+            Some(settings) if !settings.has_key_of_command() => {
+                return Ok(Some(settings.target.key.to_text()));
+            }
+            Some(settings) => settings.target.key,
+            None => match read_referenced_secret(&client, COMMAND_SECRET_NAME).await {
+                Err(error) if error.status_code() == Some(404) => return Ok(None),
+                variables => RecoveryKey::from_variables(variables?, None)?,
+            },
+        };
+        for name in [PREVIOUS_SECRET_NAME, COMMAND_SECRET_NAME] {
+            SettingsSecret::read(&client, name).await?.delete().await?;
         }
-        Ok(settings.map(|settings| settings.target.key.to_text()))
+        Ok(Some(key.to_text()))
     }
 
-    pub(super) async fn disable(&self) -> Result<()> {
-        self.forget_results().await?;
-        Ok(SettingsSecret::read(&self.create_client().await?, SECRET_NAME).await?.delete().await?)
-    }
-
-    async fn forget_results(&self) -> Result<()> {
+    pub(super) async fn forget_results(&self) -> Result<()> {
         let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
         for volume in api.list(&ListParams::default()).await? {
             self.change_backup_time(&volume.name_any(), |_| None).await?;

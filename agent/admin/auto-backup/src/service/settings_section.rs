@@ -1,8 +1,8 @@
-//! `spec.backups` of the object ClusterSettings. The Secret `bramble-backups` is its working copy.
+//! `spec.backups` of the object ClusterSettings. The leader publishes it in the Secret `bramble-backups`.
 
 use std::sync::atomic::Ordering;
 
-use api_client::ApiClient;
+use api_client::{ApiClient, ApiError};
 use cluster_settings::{
     SectionError, SectionState, SettingsSecret, SettingsSection, SettingsSpec, read_referenced_secret,
 };
@@ -14,7 +14,8 @@ use super::runs::RECORD_STORE_KEY;
 use crate::error::AutoBackupError;
 use crate::rules::recovery_key::{RecoveryKey, RecoveryKeyError};
 use crate::rules::settings::{
-    BackupSchedule, BackupSettings, BackupTarget, PREVIOUS_SECRET_NAME, SECRET_NAME, describe_as_spec,
+    BackupSchedule, BackupSettings, BackupTarget, COMMAND_SECRET_NAME, PREVIOUS_SECRET_NAME,
+    PUBLISHED_SECRET_NAME, describe_as_spec,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +38,10 @@ impl SettingsSection for BackupService {
         "backups"
     }
 
+    fn published_object(&self) -> &'static str {
+        "the Secret kube-system/bramble-backups"
+    }
+
     fn store_keys(&self) -> &'static [&'static str] {
         &[SETTINGS_STORE_KEY, RECORD_STORE_KEY]
     }
@@ -54,44 +59,41 @@ impl SettingsSection for BackupService {
 
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError> {
         let Some(backups) = &spec.backups else { return Ok(false) };
-        let mut secret = SettingsSecret::read(client, SECRET_NAME).await?;
-        let mut previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?;
+        let mut secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
         let present: Option<BackupSettings> = secret.parse();
-        let of_command = present.as_ref().filter(|present| present.source.is_none());
-        let source = backups.secret_name.clone().filter(|name| name != SECRET_NAME);
-        if let Some(settings) = of_command.filter(|_| source.is_some() || !backups.enabled) {
-            previous.write(settings).await?;
-        }
+        let source = backups.secret_name.clone().filter(|name| name != PUBLISHED_SECRET_NAME);
+        migrate_key(client, &secret).await?;
         if !backups.enabled {
-            if secret.exists() {
-                self.interruption.notify_waiters();
-                let _lock = self.repository_lock.lock().await;
-                self.disable().await?;
+            if !secret.exists() {
+                return Ok(false);
             }
-            return Ok(secret.exists());
+            self.interruption.notify_waiters();
+            let _lock = self.repository_lock.lock().await;
+            self.forget_results().await?;
+            secret.delete().await?;
+            return Ok(true);
         }
         let present_target = present.as_ref().map(|present| &present.target);
-        let key = match &source {
-            Some(name) => {
-                let variables = read_referenced_secret(client, name).await?;
-                let key = RecoveryKey::from_variables(variables, present_target.map(|target| &target.key));
-                key.map_err(|error| TargetError::InvalidSecret(name.clone(), error))?
-            }
-            None => of_command.cloned().or_else(|| previous.parse()).ok_or(TargetError::Missing)?.target.key,
+        let name = source.as_deref().unwrap_or(COMMAND_SECRET_NAME);
+        let variables = match read_referenced_secret(client, name).await {
+            Err(error) if source.is_none() && error.status_code() == Some(404) => Err(TargetError::Missing)?,
+            result => result?,
         };
+        let key = RecoveryKey::from_variables(variables, present_target.map(|target| &target.key))
+            .map_err(|error| TargetError::InvalidSecret(name.to_owned(), error))?;
+        let checked = self.checked_settings.lock().clone().filter(|checked| checked.target.key == key);
+        let known = checked.as_ref().or(present.as_ref());
         let node = match key.local_path() {
             Some(_) => backups.node.as_deref().ok_or(TargetError::NoNode)?,
-            None => present_target.map_or(self.cluster.own_name(), |target| &target.node),
+            None => known.map_or(self.cluster.own_name(), |known| &known.target.node),
         };
-        let mut schedule = BackupSchedule::from_spec(backups, spec.default_time_zone())?;
-        let earlier = present.clone().or_else(|| previous.parse());
-        schedule.images = schedule.images.or(earlier.map_or(Some(true), |earlier| earlier.schedule.images));
-        let mut wanted =
-            BackupSettings { target: BackupTarget { key, node: node.to_owned() }, schedule, source };
+        let schedule = BackupSchedule::from_spec(spec, known.map(|known| &known.schedule))?;
+        let target = BackupTarget { key, node: node.to_owned() };
+        let mut wanted = BackupSettings { target, schedule, source, is_output: true };
         if present.as_ref() == Some(&wanted) {
             return Ok(false);
         }
-        let is_new_target = present_target != Some(&wanted.target);
+        let is_new_target = known.is_none_or(|known| known.target != wanted.target);
         // Unlike a command, this interrupts no backup: each further attempt to open a wrong target would do so again.
         let _lock = is_new_target
             .then(|| self.repository_lock.try_lock())
@@ -105,5 +107,18 @@ impl SettingsSection for BackupService {
         }
         secret.write(&wanted).await?;
         Ok(true)
+    }
+}
+
+/// Copies the recovery key of a command from the Secrets in which the formats up to 25db34d3 have it.
+async fn migrate_key(client: &ApiClient, published: &SettingsSecret) -> Result<(), ApiError> {
+    let mut secret = SettingsSecret::read(client, COMMAND_SECRET_NAME).await?;
+    let previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.parse();
+    let only_copy = published.parse::<BackupSettings>().filter(|settings| {
+        settings.source.is_none() && !settings.is_output && published.is_newer_than(&secret)
+    });
+    match only_copy.or(previous.filter(|_| !secret.exists())) {
+        Some(settings) => secret.write_entries(settings.target.key.into_variables()).await,
+        None => Ok(()),
     }
 }

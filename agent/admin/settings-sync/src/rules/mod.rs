@@ -1,7 +1,7 @@
 //! Decides which values apply, and what the owner is told.
 
 pub(crate) mod faults;
-pub(crate) mod merge;
+pub(crate) mod next_spec;
 pub(crate) mod node_values;
 pub(crate) mod status;
 #[cfg(test)]

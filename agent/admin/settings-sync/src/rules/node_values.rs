@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const IMMEDIATE_FIELDS: [&str; 4] = ["statusPage", "registries", "volumes", "certificates"];
-/// All nodes would interrupt the API at the same moment to change these fields, so the owner restarts the agents.
+/// A node restarts its services after a change of these fields.
 const START_FIELDS: [&str; 6] = [
     "nodeMonitorGraceSeconds",
     "podEvictionSeconds",
@@ -23,28 +23,12 @@ const START_FIELDS: [&str; 6] = [
 pub struct NodeSettingsReport {
     pub(crate) file: SettingValues,
     pub(crate) in_effect: SettingValues,
-    /// The fields that extend trust, and that the file has had at any time since the node joined.
-    pub(crate) trust_history: BTreeSet<String>,
+    /// True if the pages were closed, and the cluster has since been restored from a backup in which they are open.
+    pub(crate) keeps_page_closed: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeAnswer {
-    Report(NodeSettingsReport),
-    /// The agent reads only its `config.toml`.
-    EarlierVersion {
-        has_open_page: bool,
-    },
-    NoAnswer,
-}
-
-/// By the name of the node.
-pub(crate) type NodeAnswers = BTreeMap<String, NodeAnswer>;
-
-impl NodeAnswer {
-    pub(crate) fn report(&self) -> Option<&NodeSettingsReport> {
-        if let Self::Report(report) = self { Some(report) } else { None }
-    }
-}
+/// By the name of the node. A node that does not answer has no report.
+pub type NodeAnswers = BTreeMap<String, Option<NodeSettingsReport>>;
 
 pub(crate) fn is_read_at_start(field: &str) -> bool {
     START_FIELDS.contains(&top_level_name(field))
@@ -52,11 +36,6 @@ pub(crate) fn is_read_at_start(field: &str) -> bool {
 
 pub(crate) fn is_node_field(field: &str) -> bool {
     is_read_at_start(field) || IMMEDIATE_FIELDS.contains(&top_level_name(field))
-}
-
-/// Whether a value of this field makes a node trust further servers or clients.
-pub(crate) fn extends_trust(field: &str) -> bool {
-    matches!(field.rsplit('/').next(), Some("insecure" | "insecureSkipVerify" | "ca" | "trustedProxies"))
 }
 
 pub fn default_values() -> SettingValues {
@@ -103,23 +82,21 @@ fn to_camel_case(key: &str) -> String {
         .collect()
 }
 
-/// Returns the key of `config.toml` for a field. It hides the host of a registry, because users see problems without signing in.
-pub(crate) fn describe_file_key(field: &str) -> String {
-    let field = match field.split('/').collect::<Vec<_>>()[..] {
-        ["registries", _, "ca"] => "registries/#/caFile".to_owned(),
-        ["registries", .., name] => format!("registries/#/{name}"),
-        _ => field.to_owned(),
-    };
+/// Returns a text such as `audit.max_backups, load_balancer`.
+pub fn describe_file_keys<'a>(fields: impl IntoIterator<Item = &'a String>) -> String {
     let translate = |character: char| match character {
         '/' => ".".to_owned(),
-        '#' => "HOST".to_owned(),
         'A'..='Z' => format!("_{}", character.to_ascii_lowercase()),
         _ => character.to_string(),
     };
-    field.chars().map(translate).collect()
+    let to_key = |field: &String| {
+        let key: String = field.chars().map(translate).collect();
+        if field.ends_with("/ca") { key + "_file" } else { key }
+    };
+    fields.into_iter().map(to_key).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the values for a node. Its file wins, so that an upgrade changes nothing, unless the object is stricter about access.
+/// Returns the values for a node. Its file wins, but can never open what the object closes.
 pub(crate) fn resolve(spec: &SettingValues, file: &SettingValues) -> SettingValues {
     let mut values = default_values();
     values.append(&mut spec.select(is_node_field));

@@ -1,15 +1,15 @@
 //! The status of the object.
 
-use cluster_settings::{ANONYMOUS_FIELD, SettingValues, describe_fields};
+use cluster_settings::{SettingValues, describe_fields};
 use jiff::Timestamp;
 use machine_monitor::ObjectFault;
 use serde_json::{Value, json};
 
-use super::node_values::{NodeAnswer, NodeAnswers, find_differing_fields, is_node_field, resolve};
-use crate::record::SettingsRecord;
+use super::node_values::{NodeAnswers, describe_file_keys, find_differing_fields, resolve};
 
 pub(crate) struct StatusInputs<'a> {
-    pub record: &'a SettingsRecord,
+    pub spec: &'a SettingValues,
+    pub published: &'a SettingValues,
     pub generation: Option<i64>,
     pub leader: &'a str,
     pub nodes: &'a NodeAnswers,
@@ -28,35 +28,29 @@ impl StatusInputs<'_> {
         };
         let mut messages: Vec<String> = self.faults.iter().map(describe_fault).collect();
         for (node, answer) in self.nodes {
-            status["nodes"][node] = match answer {
-                NodeAnswer::NoAnswer => json!({"state": "NoAnswer"}),
-                NodeAnswer::EarlierVersion { .. } => {
-                    // An open status page is a fault of its own.
-                    let SettingsRecord { spec, migrated, .. } = self.record;
-                    let ignored = spec.select(|field| {
-                        is_node_field(field)
-                            && field != ANONYMOUS_FIELD
-                            && spec.get(field) != migrated.get(field)
-                    });
-                    if !ignored.is_empty() {
-                        messages.push(format!(
-                            "The earlier agent of {node} ignores {}.",
-                            describe_fields(ignored.keys())
-                        ));
-                    }
-                    json!({"state": "EarlierVersion"})
-                }
-                NodeAnswer::Report(report) => {
-                    let own_values = report.file.select(|field| !self.record.spec.contains_key(field));
-                    let fields =
-                        find_differing_fields(&resolve(&self.record.spec, &own_values), &report.in_effect);
-                    if fields.is_empty() {
-                        continue;
-                    }
-                    messages.push(format!("{node} uses another value of {}.", describe_fields(&fields)));
-                    json!({"state": "Differs", "inEffect": report.in_effect.select(|field| fields.contains(field)).to_json()})
-                }
+            let Some(report) = answer else {
+                status["nodes"][node] = json!({"state": "NoAnswer"});
+                continue;
             };
+            let own_values = report.file.select(|field| !self.spec.contains_key(field));
+            let fields = find_differing_fields(&resolve(self.spec, &own_values), &report.in_effect);
+            if fields.is_empty() {
+                continue;
+            }
+            let in_effect = report.in_effect.select(|field| fields.contains(field)).to_json();
+            status["nodes"][node] = json!({"state": "Differs", "inEffect": in_effect});
+            let (of_file, pending): (Vec<_>, Vec<_>) =
+                fields.iter().partition(|field| report.file.contains_key(*field));
+            if !of_file.is_empty() {
+                messages.push(format!(
+                    "config.toml of {node} has another value of {}.",
+                    describe_file_keys(of_file)
+                ));
+            }
+            if !pending.is_empty() {
+                messages
+                    .push(format!("{node} still uses the earlier value of {}.", describe_fields(pending)));
+            }
         }
         let (state, reason) =
             if messages.is_empty() { ("True", "InEffect") } else { ("False", "NotInEffect") };
@@ -73,11 +67,10 @@ impl StatusInputs<'_> {
     }
 
     fn values_of_leader(&self) -> SettingValues {
-        let mut values = self.record.spec.select(|field| matches!(field, "mutedProblems" | "timeZone"));
-        let own_values =
-            self.nodes.get(self.leader).and_then(NodeAnswer::report).map(|report| &report.in_effect);
-        for part in self.record.working_copies.values().chain(own_values) {
-            values.append(&mut part.clone());
+        let mut values = self.spec.select(|field| matches!(field, "mutedProblems" | "timeZone"));
+        values.append(&mut self.published.clone());
+        if let Some(Some(report)) = self.nodes.get(self.leader) {
+            values.append(&mut report.in_effect.clone());
         }
         values.retain(|_, value| value != "");
         values

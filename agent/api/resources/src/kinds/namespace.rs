@@ -6,7 +6,6 @@ use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{copy_field, ensure_object, set_default, str_at};
-use crate::rules::floating_addresses::validate_floating_address_annotations;
 use crate::validation::names;
 use crate::validation::status_causes::invalid_value;
 use crate::{BuiltinKind, Subresource};
@@ -38,7 +37,6 @@ pub const NAMESPACE: BuiltinKind = BuiltinKind {
     rules: &[
         FieldRule::metadata(names::validate_dns_label),
         FieldRule::items("spec.finalizers", &[FieldRule::text("", validate_finalizer)]),
-        FieldRule::object(validate_floating_address_annotations),
         FieldRule::object(|new, _, causes| {
             let phase = str_at(new, "/status/phase");
             if new["metadata"]["deletionTimestamp"].is_null() && !["", "Active"].contains(&phase) {

@@ -1,5 +1,5 @@
-//! The addresses that move between the nodes: the cluster address, and the pool for load balancers. They are annotations
-//! of the Namespace `kube-system`, which each node may read and only administrators can change.
+//! The addresses that move between the nodes: the cluster address, and the pool for load balancers. The leader publishes
+//! them as annotations of the Namespace `kube-system`, which each node may read.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,10 +8,6 @@ use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Namespace;
-use serde_json::Value;
-
-use crate::encoding::json::str_at;
-use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
 
 /// The Namespace that has the annotations.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
@@ -107,8 +103,7 @@ pub struct FloatingAddressSettings {
 }
 
 impl FloatingAddressSettings {
-    /// Reads the annotations of [`SETTINGS_NAMESPACE`]. Invalid values, which only an older API server accepts, count as
-    /// missing.
+    /// Reads the annotations of [`SETTINGS_NAMESPACE`]. An invalid value counts as missing.
     pub fn from_namespace(namespace: &Namespace) -> Self {
         let annotation = |name| namespace.metadata.annotations.as_ref()?.get(name);
         Self {
@@ -133,34 +128,8 @@ fn parse_cluster_address(text: &str) -> Result<IpAddr, FloatingAddressError> {
     ensure_unicast(address).map(|()| address)
 }
 
-pub(crate) fn validate_floating_address_annotations(
-    namespace: &Value,
-    _: Option<&Value>,
-    causes: &mut StatusCauses,
-) {
-    let mut settings = FloatingAddressSettings::default();
-    for name in [CLUSTER_ADDRESS_ANNOTATION, ADDRESS_POOL_ANNOTATION] {
-        let Some(text) = namespace["metadata"]["annotations"][name].as_str() else { continue };
-        let field = format!("metadata.annotations[{name}]");
-        if str_at(namespace, "/metadata/name") != SETTINGS_NAMESPACE {
-            causes.push(forbidden_field(field, "only the namespace kube-system can have this annotation"));
-            continue;
-        }
-        let result = if name == CLUSTER_ADDRESS_ANNOTATION {
-            parse_cluster_address(text).map(|address| settings.cluster_address = Some(address))
-        } else {
-            text.parse().map(|pool| settings.pool = Some(pool))
-        };
-        if let Err(error) = result.and_then(|()| settings.validate()) {
-            causes.push(invalid_value(field, text, &error.to_string()));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -173,16 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn invalid_annotations_are_refused() {
-        let messages = |namespace: &str, address: &str, pool: &str| {
-            let annotations = json!({CLUSTER_ADDRESS_ANNOTATION: address, ADDRESS_POOL_ANNOTATION: pool});
-            let mut causes = Vec::new();
-            let namespace = json!({"metadata": {"name": namespace, "annotations": annotations}});
-            validate_floating_address_annotations(&namespace, None, &mut causes);
-            causes.into_iter().map(|cause| cause.message).collect::<String>()
+    fn invalid_addresses_are_refused() {
+        let validate = |address: &str, pool: &str| {
+            let cluster_address = Some(parse_cluster_address(address)?);
+            FloatingAddressSettings { cluster_address, pool: Some(pool.parse()?) }.validate()
         };
-        assert_eq!(messages("kube-system", "fd00::5", "10.9.0.0/24"), "");
-        assert!(messages("default", "10.9.1.1", "10.9.0.0/24").contains("only the namespace kube-system"));
+        assert_eq!(validate("fd00::5", "10.9.0.0/24"), Ok(()));
         for (address, pool, expected) in [
             ("10.9.1.1/24", "10.9.0.1", "is not an IP address"),
             ("fe80::1", "10.9.0.1", "cannot be the address"),
@@ -193,7 +158,7 @@ mod tests {
             ("10.9.1.1", "", "not 0"),
             ("10.9.1.1", "224.0.0.1", "cannot be the address"),
         ] {
-            let messages = messages("kube-system", address, pool);
+            let messages = validate(address, pool).unwrap_err().to_string();
             assert!(messages.contains(expected), "{address} {pool}: {messages}");
         }
     }

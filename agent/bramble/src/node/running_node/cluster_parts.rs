@@ -275,7 +275,13 @@ impl NodeStarter<'_> {
             addresses.clone(),
             backups,
         ];
-        start_settings(self.plane, self.settings, self.config.status_port, sections);
+        let (cluster_id, incarnation) = (self.state.cluster_id.clone(), self.state.incarnation);
+        start_settings(
+            self.plane,
+            self.settings,
+            settings_sync::ClusterIncarnation { cluster_id, incarnation },
+            sections,
+        );
         Ok(addresses)
     }
 

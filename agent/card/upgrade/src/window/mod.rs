@@ -22,4 +22,4 @@ pub use record::{
 };
 pub use result::{UpdateBackup, UpdateOutcome, UpdateResult, failing_window_fault};
 pub use schedule::{InvalidWindowError, WeeklyWindow};
-pub use settings_section::{UpdateSection, publish_window};
+pub use settings_section::{UpdateSection, change_window};

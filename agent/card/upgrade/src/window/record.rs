@@ -1,4 +1,4 @@
-//! The ConfigMap with the setting and the state of automatic updates. The next version of the agent finishes the update that
+//! The ConfigMap with the published window and the state of automatic updates. The next version of the agent finishes the update that
 //! this version begins, so fields are only added, with defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,9 +35,9 @@ pub const UPDATE_WINDOW_STORE_KEY: &str = "/registry/core/configmaps/kube-system
 pub enum UpdateWindowError {
     #[error("cannot read or store the state of automatic updates")]
     Api(#[from] ApiError),
-    #[error(
-        "the ConfigMap {NAME} is invalid; run `kubectl -n {NAMESPACE} delete configmap {NAME}`, and set the window again"
-    )]
+    #[error(transparent)]
+    NotPublished(#[from] cluster_settings::NotPublishedError),
+    #[error("the ConfigMap {NAME} is invalid; run `kubectl -n {NAMESPACE} delete configmap {NAME}`")]
     Invalid(#[from] serde_json::Error),
     #[error(
         "any node can direct an automatic update, so the update index has to be an http(s) address instead of {0}"
@@ -53,11 +53,7 @@ pub enum UpdateWindowError {
 pub fn invalid_record_fault(detail: String) -> ObjectFault {
     let fault = failing_window_fault(detail);
     let delete = RemedyCommand::kubectl(NAMESPACE, "delete configmap").arg(NAME);
-    let remedy = Remedy::new()
-        .run("Delete the invalid state", delete)
-        .advise("Then set the window again")
-        .continuing_previous_step();
-    fault.with_remedy(remedy)
+    fault.with_remedy(Remedy::new().run("Delete the invalid state", delete))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

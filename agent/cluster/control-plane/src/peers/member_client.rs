@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use axum::body::Body;
 use bytes::Bytes;
 use cluster::members::ClusterMember;
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, header};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
@@ -39,11 +39,6 @@ pub struct MemberClient {
     pub kubelet_port: u16,
 }
 
-/// The other node does not serve the requested report.
-#[derive(Debug, thiserror::Error)]
-#[error("its agent has an earlier version")]
-pub struct EarlierAgentError;
-
 impl MemberClient {
     /// The names of all members except this node.
     pub fn other_nodes(&self) -> Vec<String> {
@@ -70,8 +65,6 @@ impl MemberClient {
         let tls = self.tls.credentials.borrow().client_config(b"http/1.1")?;
         let response = get_from_node(stream, tls, node, path, MAX_REPORT_BYTES).await?;
         let status = response.status();
-        // An agent asks for a token at paths that it does not serve to nodes.
-        ensure!(status != StatusCode::UNAUTHORIZED, EarlierAgentError);
         ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(response.body()));
         Ok(serde_json::from_slice(response.body())?)
     }

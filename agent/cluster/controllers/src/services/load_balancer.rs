@@ -39,8 +39,7 @@ const PORTS_ERROR_CONDITION: &str = "LoadBalancerPortsError";
 pub(crate) const PORT_UNAVAILABLE: &str = "PortUnavailable";
 const PROTOCOL_UNSUPPORTED: &str = "ProtocolUnsupported";
 const CONFLICT_MESSAGE: &str = "Another controller keeps changing the addresses of this service, so they are written \
-    less and less often. To use another load balancer, set `loadBalancer: false` with `kubectl edit clustersettings`, and \
-    restart the agents.";
+    less and less often. To use another load balancer, set `loadBalancer: false` with `kubectl edit clustersettings`.";
 
 /// Whether this controller assigns the addresses of a service. A load balancer class selects a different
 /// controller.

@@ -139,11 +139,8 @@ problem_kinds! {
     RestoreUnfinished = "RestoreUnfinished", Down, COMMAND;
 
     // Settings
-    SettingsConflict = "SettingsConflict", Advice, COMMAND;
-    SettingsDiffer = "SettingsDiffer", Advice, NO_COMMAND;
-    SettingsNeedRestart = "SettingsNeedRestart", Advice, COMMAND;
+    SettingsEditUndone = "SettingsEditUndone", Advice, NO_COMMAND;
     SettingsNotApplied = "SettingsNotApplied", AtRisk, NO_COMMAND;
-    StatusPageOpen = "StatusPageOpen", AtRisk, COMMAND;
 
     // Notifications
     HeartbeatFailing = "HeartbeatFailing", AtRisk, COMMAND;

@@ -26,7 +26,7 @@ pub(super) fn find_address_fault(service: &Service, cx: &ReconcileContext<'_>) -
             Remedy::new()
                 .advise("Repair your own load balancer")
                 .correct_object("To use Bramble's load balancer, set `loadBalancer: true`", "ClusterSettings", "", "cluster")
-                .advise("Then remove any `load_balancer = false` from /etc/bramble/config.toml of each node, and restart the agents"),
+                .advise("If /etc/bramble/config.toml of a node has `load_balancer = false`, remove that key, and restart its agent"),
         )
     } else if let Some(message) = find_pool_refusal(service) {
         message.clone_into(&mut detail);

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    CERTIFICATE_RETRY_ANNOTATION, CertificatesSpec, OBJECT_NAME, SettingValues, has_current_definition,
-    settings_api,
+    CERTIFICATE_RETRY_ANNOTATION, CertificatesSpec, OBJECT_NAME, SettingValues, settings_api,
 };
 use jiff::Timestamp;
 use kube_core::params::Patch;
@@ -26,12 +25,7 @@ pub(super) struct StoredCertificateSettings {
 }
 
 impl StoredCertificateSettings {
-    /// Fails if the API would drop the fields.
     pub async fn read(client: &ApiClient) -> Result<Self> {
-        ensure!(
-            has_current_definition(client).await?,
-            "the leader's version has no automatic certificates: upgrade all nodes, and try again"
-        );
         let object = settings_api(client).get_opt(OBJECT_NAME).await?;
         let object =
             object.context("the leader has not created the object ClusterSettings yet: try again")?;
@@ -58,17 +52,8 @@ impl StoredCertificateSettings {
                  applying it again can undo this change."
             );
         }
-        let Ok(status) = timeout(CONFIRMATION_TIMEOUT, wait_for_status(client, generation)).await else {
-            eprintln!(
-                "warning: the change is stored, but the leader has not confirmed it. While a node with an earlier \
-                 version leads, no certificate is issued or renewed."
-            );
-            return Ok(());
-        };
-        for (node, report) in status["nodes"].as_object().into_iter().flatten() {
-            if new.is_enabled() && report["state"] == "EarlierVersion" {
-                eprintln!("warning: {node} has a version without automatic certificates. Upgrade that node.");
-            }
+        if timeout(CONFIRMATION_TIMEOUT, wait_for_status(client, generation)).await.is_err() {
+            eprintln!("warning: the change is stored, but the leader has not confirmed it");
         }
         Ok(())
     }
@@ -83,13 +68,13 @@ async fn patch_with_retry_request(client: &ApiClient, mut patch: Value) -> Resul
     settings_api(client).patch(OBJECT_NAME, &Patch::Merge(patch)).await
 }
 
-async fn wait_for_status(client: &ApiClient, generation: Option<i64>) -> Value {
+async fn wait_for_status(client: &ApiClient, generation: Option<i64>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Ok(mut object) = settings_api(client).get(OBJECT_NAME).await
+        if let Ok(object) = settings_api(client).get(OBJECT_NAME).await
             && object.data["status"]["observedGeneration"].as_i64() >= generation
         {
-            return object.data["status"].take();
+            return;
         }
     }
 }

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use update_bundle::TrustedKeys;
 use upgrade::window::{
-    UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, find_node_updates, publish_window,
+    UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, change_window, find_node_updates,
 };
 
 use super::UpgradeArgs;
@@ -39,19 +39,13 @@ pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, socket: &Path, j
         let location = index.clone().map_or_else(|| args.index_location(Path::new("/")), Ok);
         record.change_settings(Some(UpdateWindowSettings { window, index }))?;
         check_releases(args, location, &client).await.context("the window was not changed")?;
-        record.write(&client).await?;
+        record = change_window(&client, record.settings).await?;
         println!(
             "Each update begins with a backup. Without nightly backups, only the cluster's state is copied, and volumes are not \
              backed up."
         );
-    } else if when.is_some() && (record.settings.is_some() || record.state.last_result.is_some()) {
-        record.change_settings(None)?;
-        record.write(&client).await?;
-    }
-    if when.is_some() {
-        publish_window(&client, &record)
-            .await
-            .context("the window is stored, but the cluster's settings do not show it yet")?;
+    } else if when.is_some() {
+        record = change_window(&client, None).await?;
     }
     if json && when.is_none() {
         return Ok(print_json(&record)?);
