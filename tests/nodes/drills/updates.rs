@@ -23,9 +23,6 @@ drills! {
         failed_update => [UpdateFailed],
         notice => [UpdateHeldBack],
         invalid_update_state => [UpdateWindowFailing],
-        refusing_limit_range => [LimitRangeRefusesPods],
-        changed_paths => [PathMatchingChanged],
-        refused_host_name => [HostNameRefused],
     }
 }
 
@@ -121,49 +118,3 @@ fn notice(drill: &mut DrillRun<'_>) {
     drill.repair_risk();
 }
 
-fn refusing_limit_range(drill: &mut DrillRun<'_>) {
-    drill.deploy(Application::default());
-    let limits = json!([{"type": "Container", "maxLimitRequestRatio": {"cpu": "2", "memory": "2"}}]);
-    drill.apply(&json!({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "ratio"}, "spec": {"limits": limits}}).to_string());
-    drill.repair_risk();
-    drill.run(
-        "kubectl rollout restart deployment/app && kubectl rollout status deployment/app --timeout=180s",
-    );
-}
-
-/// An upgrade from a version without this Service creates it after all other objects.
-fn simulate_upgrade(drill: &DrillRun<'_>) {
-    drill.cluster.run(1, "kubectl -n kube-system delete service kube-dns");
-}
-
-fn has_status(cluster: &TestCluster, host: &str, port_and_path: &str, status: &str) -> bool {
-    let url = format!("http://{}{port_and_path}", cluster.node_address(1));
-    cluster
-        .try_run(
-            1,
-            &format!("curl -s --noproxy '*' -m 5 -o /dev/null -w %{{http_code}} -H 'Host: {host}' {url}"),
-        )
-        .stdout
-        == status
-}
-
-fn changed_paths(drill: &mut DrillRun<'_>) {
-    drill.deploy(Application::default());
-    drill.run("kubectl create ingress app --class traefik --rule 'paths.test/index*=app:80'");
-    let redirect = "nginx.ingress.kubernetes.io/permanent-redirect=http://other.test/";
-    drill.run(&format!(
-        "kubectl create ingress rest --class nginx --rule 'paths.test/*=app:80' --annotation {redirect}"
-    ));
-    drill.cluster.wait_until("/index takes /index.html", |cluster| {
-        has_status(cluster, "paths.test", "/index.html", "200").then_some(())
-    });
-    drill.probe(|cluster| has_status(cluster, "paths.test", "/index.html", "301"));
-    simulate_upgrade(drill);
-    drill.repair_risk();
-}
-
-fn refused_host_name(drill: &mut DrillRun<'_>) {
-    simulate_upgrade(drill);
-    drill.probe(|cluster| has_status(cluster, "status.example.org", ":8080/api/status", "200"));
-    drill.repair_risk();
-}

@@ -101,10 +101,6 @@ pub struct VisitorAddress(pub IpAddr);
 #[derive(Clone)]
 pub struct ConfiguredHostNames(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
-/// The extension of a response that refuses this host name.
-#[derive(Clone, Debug)]
-pub struct RefusedHostName(pub String);
-
 /// The status pages, and their list of problems for the other parts of the agent.
 pub struct StatusPages {
     /// Serves `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/raft`, `/certificates`, `/login`, `/events`, `/api/status`, `/metrics` and

@@ -27,8 +27,6 @@ mod webhooks;
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub(crate) use default_classes::unserved_ingress_warning;
 pub(crate) use default_tolerations::preserve_default_tolerations;
-pub use limit_ranger::RefusingLimitRange;
-pub(crate) use limit_ranger::list_refusing_limit_ranges;
 pub(crate) use mutation::MutationRequest;
 
 use crate::request::RequestContext;

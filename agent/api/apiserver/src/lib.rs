@@ -34,7 +34,7 @@ pub use crate::http::{
     FRONT_PROXY_STORE_KEY, ForwardedScrape, KubeletConnector, ReadinessCheck, ReadinessSource,
     ResponseAbortToken, StaticTokens, StaticTokensError, relay_streams,
 };
-pub use admission::{ADMISSION_PLUGINS, RefusingLimitRange};
+pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;
 pub use authorization::denied_accounts::DeniedAccount;
 pub use bootstrap::ApiBootstrapError;
@@ -154,13 +154,6 @@ impl ApiServer {
             let decision = authorization::authorize(user, attributes, &*self.storage);
             matches!(decision, authorization::AuthorizationDecision::Allow(_))
         })
-    }
-
-    pub fn list_refusing_limit_ranges(&self) -> Vec<RefusingLimitRange> {
-        if self.config.disabled_admission_plugins.contains("LimitRanger") {
-            return Vec::new();
-        }
-        admission::list_refusing_limit_ranges(&self.storage)
     }
 
     /// Returns why the webhook with this `clientConfig` cannot be reached, or keeps failing its calls.

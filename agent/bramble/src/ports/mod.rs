@@ -3,7 +3,6 @@
 pub(crate) mod kubelet_port;
 pub(crate) mod listeners;
 pub(crate) mod machine_reports;
-mod refused_host_names;
 pub(crate) mod status_certificates;
 pub(crate) mod status_pages;
 pub(crate) mod status_port;

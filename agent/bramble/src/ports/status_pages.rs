@@ -25,7 +25,6 @@ use store::Store;
 use tokio::sync::watch;
 
 use crate::config::AgentConfig;
-use crate::ports::refused_host_names::report_refused_host_names;
 use crate::process::recent_log::RECENT_LOG;
 
 /// What the parts of this node measure.
@@ -46,7 +45,6 @@ impl NodeMetrics {
 pub struct StatusPageParts<'a> {
     pub config: &'a AgentConfig,
     pub settings: Arc<NodeSettings>,
-    pub faults: &'a ObjectFaultRegistry,
     pub certificates: watch::Receiver<Option<PublishedCertificates>>,
     pub node_name: String,
     pub client: &'a NodeClient,
@@ -86,7 +84,6 @@ impl StatusPageParts<'_> {
         };
         let pages = StatusPages::new(config, sources);
         let router = pages.router.layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics));
-        let router = report_refused_host_names(router, self.store.clone(), self.settings, self.faults);
         StatusPages { router: router.layer(Extension(host_names)), ..pages }
     }
 

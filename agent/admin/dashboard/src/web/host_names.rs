@@ -13,7 +13,7 @@ use problems::rows::matches_host_pattern;
 
 use crate::pages::handler::{HandlerState, UserToken};
 use crate::web::sign_in::RequiredPermission;
-use crate::{ConfiguredHostNames, RefusedHostName};
+use crate::ConfiguredHostNames;
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.
 const LOCAL_DOMAINS: [&str; 10] = [
@@ -63,7 +63,7 @@ pub(crate) async fn refuse_foreign_host(
          Open the page with the address of a node, or sign in at /login. If the name is yours, add {host} to the list \
          spec.statusPage.hostNames with: kubectl edit clustersettings cluster\n"
     );
-    (StatusCode::FORBIDDEN, Extension(RefusedHostName(host)), message).into_response()
+    (StatusCode::FORBIDDEN, message).into_response()
 }
 
 /// A browser sends a session only to the name at which its user has signed in, so another web site has no token.

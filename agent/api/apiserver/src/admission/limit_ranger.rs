@@ -1,6 +1,6 @@
 //! The LimitRanger admission plugin: applies the defaults and bounds of LimitRanges.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
 use serde_json::{Map, Value, json};
@@ -53,53 +53,6 @@ impl AdmissionPlugin for LimitRanger {
             many => Err(attributes.forbidden(&format!("[{}]", many.join(", ")))),
         }
     }
-}
-
-/// A LimitRange that refuses the pods of existing workloads. Their running pods stay until they are replaced.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RefusingLimitRange {
-    pub namespace: String,
-    pub name: String,
-    /// The names of the workloads.
-    pub workloads: BTreeSet<String>,
-    /// The violations by the JSON pointers of their bounds, such as `/spec/limits/0/max/cpu`.
-    pub violations: BTreeMap<String, String>,
-}
-
-pub(crate) fn list_refusing_limit_ranges(storage: &ObjectStorage) -> Vec<RefusingLimitRange> {
-    let Some(pod_kind) = resources::find_builtin_by_resource("", "v1", "pods") else { return Vec::new() };
-    let ranges = storage.list_objects("", "limitranges", "");
-    let mut results = Vec::new();
-    for ranges in ranges.chunk_by(|a, b| a["metadata"]["namespace"] == b["metadata"]["namespace"]) {
-        let namespace = str_at(&ranges[0], "/metadata/namespace");
-        let workloads = ["deployments", "statefulsets", "daemonsets"]
-            .map(|plural| storage.list_objects("apps", plural, namespace));
-        let mut pods = Vec::new();
-        for workload in workloads.iter().flatten().filter(|workload| workload["spec"]["replicas"] != 0) {
-            let mut pod = json!({"metadata": {"name": object_name(workload)}, "spec": workload["spec"]["template"]["spec"]});
-            pod_kind.set_defaults(&mut pod);
-            ranges.iter().for_each(|range| apply_default_resources(range, &mut pod));
-            pod_kind.set_defaults(&mut pod);
-            pods.push(pod);
-        }
-        results.extend(ranges.iter().filter_map(|range| find_violated_bounds(range, &pods)));
-    }
-    results
-}
-
-fn find_violated_bounds(range: &Value, pods: &[Value]) -> Option<RefusingLimitRange> {
-    let (namespace, name) = (str_at(range, "/metadata/namespace").to_owned(), object_name(range).to_owned());
-    let mut result = RefusingLimitRange { namespace, name, ..RefusingLimitRange::default() };
-    for (index, item) in array_at(range, "/spec/limits").iter().enumerate() {
-        for pod in pods {
-            for BoundViolation { field, resource, message } in check_item(item, pod, true) {
-                let pointer = format!("/spec/limits/{index}/{field}/{}", resource.replace('/', "~1"));
-                result.violations.insert(pointer, message);
-                result.workloads.insert(object_name(pod).to_owned());
-            }
-        }
-    }
-    (!result.workloads.is_empty()).then_some(result)
 }
 
 const CONTAINER_FIELDS: [&str; 2] = ["containers", "initContainers"];
@@ -159,17 +112,10 @@ fn limit_range_violations(range: &Value, object: &Value, is_pod: bool) -> Vec<St
     let violations = array_at(range, "/spec/limits").iter().flat_map(|item| check_item(item, object, is_pod));
     // Several containers can violate a bound in the same way.
     let mut seen_messages = HashSet::new();
-    violations.map(|violation| violation.message).filter(|text| seen_messages.insert(text.clone())).collect()
+    violations.filter(|text| seen_messages.insert(text.clone())).collect()
 }
 
-struct BoundViolation {
-    /// `min`, `max` or `maxLimitRequestRatio`.
-    field: &'static str,
-    resource: String,
-    message: String,
-}
-
-fn check_item(item: &Value, object: &Value, is_pod: bool) -> Vec<BoundViolation> {
+fn check_item(item: &Value, object: &Value, is_pod: bool) -> Vec<String> {
     let check_container = |container| {
         let requests = parse_resource_list(container, "/resources/requests");
         check_bounds(item, &requests, &parse_resource_list(container, "/resources/limits"))
@@ -189,7 +135,7 @@ fn claim_requests(claim: &Value) -> ResourceList {
 }
 
 /// Returns at most one violation for each bound. The two spaces in some messages are upstream's.
-fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) -> Vec<BoundViolation> {
+fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) -> Vec<String> {
     let (kind, mut violations) = (str_at(item, "/type"), Vec::new());
     for (name, minimum) in parse_resource_list(item, "/min") {
         let bound = format!("minimum {name} usage per {kind} is {minimum}");
@@ -199,7 +145,7 @@ fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) ->
             (_, Some(limit)) if *limit < minimum => format!("{bound}, but limit is {limit}"),
             _ => continue,
         };
-        violations.push(BoundViolation { field: "min", resource: name, message });
+        violations.push(message);
     }
     // Claims have only requests.
     let has_limits = kind != CLAIM_KIND;
@@ -212,7 +158,7 @@ fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) ->
             (Some(request), _) if *request > maximum => format!("{bound}, but request is {request}"),
             _ => continue,
         };
-        violations.push(BoundViolation { field: "max", resource: name, message });
+        violations.push(message);
     }
     if !has_limits {
         return violations;
@@ -231,7 +177,7 @@ fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) ->
         } else {
             continue;
         };
-        violations.push(BoundViolation { field: "maxLimitRequestRatio", resource: name, message });
+        violations.push(message);
     }
     violations
 }

@@ -351,7 +351,6 @@ impl NodeStarter<'_> {
             certificates: certificates.published.subscribe(),
             config: self.config,
             settings: self.settings.clone(),
-            faults: &self.spawner.faults.objects,
             node_name: self.state.member.name.clone(),
             client: &self.plane.client,
             tls: &self.plane.tls,

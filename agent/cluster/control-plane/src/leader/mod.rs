@@ -2,7 +2,6 @@
 
 pub mod added_ipv6_ranges;
 pub mod addon_updates;
-pub mod changed_behaviour;
 pub mod denied_access;
 pub mod failing_webhooks;
 pub mod leadership_watch;

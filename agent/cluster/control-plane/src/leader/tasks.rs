@@ -21,7 +21,6 @@ use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::maintenance::maintain_cluster_keys;
 use crate::leader::added_ipv6_ranges::store_ipv6_ranges;
 use crate::leader::addon_updates::keep_addons_updated;
-use crate::leader::changed_behaviour::report_changed_behaviour;
 use crate::leader::denied_access::report_denied_access;
 use crate::leader::failing_webhooks::report_failing_webhooks;
 use crate::leader::renumbering::keep_objects_in_wanted_ranges;
@@ -80,8 +79,6 @@ impl LeaderTasks {
             let term_end = shutdown.child_token();
             let mut tasks = self.spawn_tasks(&term_end);
             let _finder = report_denied_access(self.api_server.clone(), &self.faults);
-            let _changes =
-                report_changed_behaviour(self.api_server.clone(), self.store.clone(), &self.faults);
             let task_failed = tokio::select! {
                 // The tasks also end at a shutdown, which is not a failure.
                 biased;

@@ -30,9 +30,6 @@ use crate::workloads::shared::revision::{
 use node_placement::DaemonPlacement;
 
 const COMPONENT: &str = "daemonset-controller";
-/// Marks a revision whose rollout deletes the old pods of tainted nodes. The rollouts of earlier agents left those pods
-/// running, and an upgrade must not stop them.
-const TAINTED_NODES_ANNOTATION: &str = "bramble.io/covers-tainted-nodes";
 
 /// A daemon set with its nodes and pods.
 struct DaemonSetView<'a> {
@@ -40,7 +37,6 @@ struct DaemonSetView<'a> {
     spec: &'a DaemonSetSpec,
     /// The revision hash of the current template.
     revision_hash: &'a str,
-    covers_tainted_nodes: bool,
     nodes: BTreeMap<&'a str, DaemonNode<'a>>,
     /// Pods whose node does not exist.
     pods_without_node: Vec<&'a Pod>,
@@ -124,7 +120,6 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
         collision_count: set.status.as_ref().and_then(|s| s.collision_count).unwrap_or(0),
         history_limit: spec.revision_history_limit,
         counts_used_revisions: true,
-        mark_annotation: Some(TAINTED_NODES_ANNOTATION),
         hash_label: CONTROLLER_REVISION_HASH_LABEL,
     };
     let owner = owner_reference(set);
@@ -216,7 +211,6 @@ fn build_daemon_set_view<'a>(
         set,
         spec,
         revision_hash: revision::revision_label(&current.metadata).unwrap_or_default(),
-        covers_tainted_nodes: current.annotations().contains_key(TAINTED_NODES_ANNOTATION),
         nodes,
         pods_without_node,
         min_ready: duration_from_seconds(spec.min_ready_seconds),

@@ -140,7 +140,6 @@ fn reconcile_stateful_set(namespace: &str, name: &str, cx: &mut ReconcileContext
         collision_count: set.status.as_ref().and_then(|s| s.collision_count).unwrap_or(0),
         history_limit: spec.revision_history_limit,
         counts_used_revisions: false,
-        mark_annotation: None,
         hash_label: REVISION_HASH_LABEL,
     };
     let owner = owner_reference(set);

@@ -152,9 +152,6 @@ problem_kinds! {
     UpdateHeldBack = "UpdateHeldBack", Advice, COMMAND;
     UpdateRolledBack = "UpdateRolledBack", Advice, COMMAND;
     UpdateWindowFailing = "UpdateWindowFailing", AtRisk, COMMAND;
-    PathMatchingChanged = "PathMatchingChanged", Advice, COMMAND;
-    HostNameRefused = "HostNameRefused", Advice, COMMAND;
-    LimitRangeRefusesPods = "LimitRangeRefusesPods", AtRisk, COMMAND;
 
     // The hardware of a node
     TooHot = "temperature", AtRisk, NO_COMMAND;

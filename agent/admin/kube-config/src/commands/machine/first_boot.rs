@@ -166,17 +166,7 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let secrets_path = state_directory.join(SECRETS_FILE);
     // If the stored secrets are lost, the file has to have its secrets again. Missing ones are reported.
     let known_secrets: BTreeMap<String, String> = read_state_file(&secrets_path).unwrap_or_default();
-    let read_result = read_settings_file(boot);
-    if let Some(applied_text) = applied_text.as_ref().filter(|_| !access::has_record(root)) {
-        let load = |text: &str, new_import| {
-            let file_settings = parse_settings_with_secrets(text, root, &known_secrets).settings;
-            CombinedSettings::load(file_settings, new_import, root).map(|settings| settings.card)
-        };
-        let text = read_result.as_ref().ok().and_then(Option::as_deref).unwrap_or(applied_text);
-        let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
-        access::migrate_older_card(root, &load(applied_text, None)?, &load(text, new_import)?)?;
-    }
-    let text = read_result
+    let text = read_settings_file(boot)
         .map_err(|error| report_problem(boot, &format!("{:#}", anyhow::Error::from(error))))?
         .unwrap_or_default();
     let mut parsed_settings = parse_settings_with_secrets(&text, root, &known_secrets);

@@ -35,9 +35,9 @@ fn is_old_pod_available(view: &DaemonSetView<'_>, old: &Pod, cx: &ReconcileConte
 
 /// A node that was tainted later loses its old pod in a rollout. A node that is down is left out, because its pod would
 /// use up maxUnavailable until the node returns.
-fn is_part_of_rollout(view: &DaemonSetView<'_>, node: &DaemonNode<'_>) -> bool {
+fn is_part_of_rollout(node: &DaemonNode<'_>) -> bool {
     node.placement == DaemonPlacement::MustRun
-        || (view.covers_tainted_nodes && !node.pods.is_empty() && !node.is_down)
+        || (!node.pods.is_empty() && !node.is_down)
 }
 
 /// Returns the writes of the next step of a rolling update.
@@ -58,7 +58,7 @@ fn replace_without_surge(
     cx: &ReconcileContext<'_>,
 ) -> Vec<ApiWrite> {
     let (mut unavailable_count, mut unavailable_old, mut candidates) = (0_usize, Vec::new(), Vec::new());
-    for daemon_node in view.nodes.values().filter(|node| is_part_of_rollout(view, node)) {
+    for daemon_node in view.nodes.values().filter(|node| is_part_of_rollout(node)) {
         match updated_and_old_pod(view, daemon_node) {
             Some((Some(new), None)) => unavailable_count += usize::from(!view.is_available(new, cx)),
             Some((None, Some(old))) if is_old_pod_available(view, old, cx) => candidates.push(old),
@@ -86,7 +86,7 @@ fn replace_with_surge(
         (0_usize, Vec::new(), Vec::new(), Vec::new());
     let (mut available_count, mut misscheduled_pods) = (0_usize, Vec::new());
     for (node, daemon_node) in
-        view.nodes.iter().filter(|(_, daemon_node)| is_part_of_rollout(view, daemon_node))
+        view.nodes.iter().filter(|(_, daemon_node)| is_part_of_rollout(daemon_node))
     {
         let Some((new, old)) = updated_and_old_pod(view, daemon_node) else {
             surge_count += 1;

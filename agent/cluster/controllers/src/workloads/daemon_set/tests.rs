@@ -288,29 +288,6 @@ fn rollout_removes_the_pod_of_a_tainted_node_but_skips_a_node_that_is_down() {
 }
 
 #[test]
-fn pod_that_an_earlier_agent_left_on_a_tainted_node_stays_until_the_next_rollout() {
-    let mut fixture = fixture_with_daemon_set(&["a"], json!({"type": "OnDelete"}));
-    fixture
-        .sim
-        .edit::<Node>("", "a", |n| n["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]));
-    set_image(&mut fixture, "2");
-    fixture.reconcile_until_idle();
-    for name in fixture.sim.all::<ControllerRevision>().into_iter().filter_map(|r| r.metadata.name) {
-        fixture
-            .sim
-            .edit::<ControllerRevision>("default", &name, |r| r["metadata"]["annotations"] = json!({}));
-    }
-    fixture
-        .sim
-        .edit::<DaemonSet>("default", "log", |v| v["spec"]["updateStrategy"] = rolling_update_strategy(1, 0));
-    for (image, pod_count) in [("2", 1), ("3", 0)] {
-        set_image(&mut fixture, image);
-        fixture.reconcile_until_idle();
-        assert_eq!(active_pods(&fixture).len(), pod_count);
-    }
-}
-
-#[test]
 fn daemon_pod_tolerates_a_lost_node_without_a_time_limit() {
     let toleration = json!({"key": api_client::taints::UNREACHABLE_TAINT, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
     let template = serde_json::from_value(json!({"containers": [], "tolerations": [toleration]})).unwrap();

@@ -33,8 +33,6 @@ pub(crate) struct RevisionManager<'a, K> {
     pub(crate) history_limit: Option<i32>,
     /// Whether old revisions that pods still use count towards the limit, as they do for a DaemonSet.
     pub(crate) counts_used_revisions: bool,
-    /// A revision gets this annotation when its rollout starts.
-    pub(crate) mark_annotation: Option<&'static str>,
     /// The label in which the revisions store their hash.
     pub(crate) hash_label: &'static str,
 }
@@ -136,22 +134,15 @@ impl<'a, K: TypedKind> RevisionManager<'a, K> {
                 if cluster.controller_revisions.get(namespace, name).is_some() {
                     return RevisionAction::NameCollision;
                 }
-                RevisionAction::Write(Box::new(ApiWrite::create(self.with_mark(revision))))
+                RevisionAction::Write(Box::new(ApiWrite::create(revision)))
             }
             // The template was changed back to an earlier one, whose revision becomes the newest.
             Some(r) if r.revision < newest => {
                 let revision = ControllerRevision { revision: newest + 1, ..r.clone() };
-                RevisionAction::Write(Box::new(ApiWrite::update(self.with_mark(revision))))
+                RevisionAction::Write(Box::new(ApiWrite::update(revision)))
             }
             Some(_) => RevisionAction::UpToDate,
         }
-    }
-
-    fn with_mark(&self, mut revision: ControllerRevision) -> ControllerRevision {
-        if let Some(key) = self.mark_annotation {
-            revision.metadata.annotations.get_or_insert_default().insert(key.to_owned(), "true".to_owned());
-        }
-        revision
     }
 
     fn new_revision(&self, number: i64) -> ControllerRevision {

@@ -55,56 +55,20 @@ struct AccessRecord {
     ignored: Option<AccessSettings>,
 }
 
-impl AccessRecord {
-    fn save(&self, root: &Path) -> Result<()> {
-        replace_file(&record_path(root), &serde_json::to_vec(self)?, 0o600)
-    }
-}
-
 fn record_path(root: &Path) -> PathBuf {
     root.join(STATE_DIRECTORY).join(RECORD_FILE)
 }
 
 fn save_record(root: &Path, applied: &AccessSettings, pending: Option<&AccessSettings>) -> Result<()> {
-    AccessRecord { applied: applied.clone(), pending: pending.cloned(), ignored: None }.save(root)
+    let record = AccessRecord { applied: applied.clone(), pending: pending.cloned(), ignored: None };
+    replace_file(&record_path(root), &serde_json::to_vec(&record)?, 0o600)
 }
 
-pub fn has_record(root: &Path) -> bool {
-    read_state_file::<AccessRecord>(&record_path(root)).is_some()
-}
-
-/// Creates the record for a card whose first boot had a version without records. Removes WPA3 from the Wi-Fi
-/// configuration that such a version wrote.
-pub fn migrate_older_card(
-    root: &Path,
-    applied_settings: &NodeSettings,
-    card_settings: &NodeSettings,
-) -> Result<()> {
-    let path = root.join(WIFI_CONFIG_FILE);
-    let config = std::fs::read_to_string(&path).unwrap_or_default();
-    if let Some(start) = config.strip_suffix("key_mgmt=WPA-PSK SAE\n  ieee80211w=1\n}\n") {
-        replace_file(&path, format!("{start}key_mgmt=WPA-PSK\n  ieee80211w=1\n}}\n").as_bytes(), 0o600)?;
-    }
-    let applied = AccessSettings::select_from(applied_settings);
-    let ignored = Some(AccessSettings::select_from(card_settings)).filter(|settings| *settings != applied);
-    AccessRecord { applied, pending: None, ignored }.save(root)
-}
-
-/// Returns the keys whose edits an older version has ignored, unless the owner has edited the access settings since.
-/// An update must not apply these edits: they can make the node unreachable, and a rollback does not restore `/etc`.
-pub fn find_ignored_edits(root: &Path, card_settings: &NodeSettings) -> Vec<&'static str> {
-    let AccessRecord { applied, ignored, .. } = read_state_file(&record_path(root)).unwrap_or_default();
-    let Some(ignored) = ignored.filter(|ignored| *ignored == AccessSettings::select_from(card_settings))
-    else {
-        return Vec::new();
-    };
-    let differences = [
-        ("ssh", ignored.ssh_keys != applied.ssh_keys),
-        ("wifi", ignored.wifi != applied.wifi),
-        ("network", ignored.network != applied.network),
-        ("console", ignored.console != applied.console),
-    ];
-    differences.into_iter().filter_map(|(key, is_different)| is_different.then_some(key)).collect()
+/// Whether the card still has the edits that its record lists as ignored. A boot must not apply these edits: they can make the
+/// node unreachable, and a rollback does not restore `/etc`.
+pub fn has_ignored_edits(root: &Path, card_settings: &NodeSettings) -> bool {
+    let record: AccessRecord = read_state_file(&record_path(root)).unwrap_or_default();
+    record.ignored == Some(AccessSettings::select_from(card_settings))
 }
 
 /// Applies what has changed in the settings of the card. Returns whether there was a change.

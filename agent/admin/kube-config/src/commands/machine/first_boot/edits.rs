@@ -113,9 +113,7 @@ impl EditedFile<'_> {
         let has_imported_wifi =
             new_settings.as_ref().is_some_and(|new| new.wifi.is_some() && new.wifi == card.wifi);
         // Every version removes the password from the card at boot, so a file that has one was just edited.
-        let ignored_keys =
-            if has_typed_password { Vec::new() } else { access::find_ignored_edits(root, &card) };
-        if ignored_keys.is_empty() {
+        if has_typed_password || !access::has_ignored_edits(root, &card) {
             if access::apply_changes(root, &card, &defaults)? {
                 println!("Applied the changed settings for SSH, the network and the console.");
             }
@@ -136,7 +134,7 @@ impl EditedFile<'_> {
             None if imported.skipped == earlier.skipped => imager::read_earlier_report(boot),
             None => imager::format_skipped_settings(&imported),
         };
-        Ok(format_ignored_edits(&ignored_keys).into_iter().chain(imager_report).collect())
+        Ok(imager_report.unwrap_or_default())
     }
 }
 
@@ -161,17 +159,6 @@ fn format_unapplied(keys: &BTreeSet<String>) -> Option<String> {
         format!(
             "These changes of {SETTINGS_FILE} were not applied, because this node is in a cluster: {names}\nTo \
              apply them: {AGAIN_COMMAND}\n"
-        )
-    })
-}
-
-fn format_ignored_edits(keys: &[&str]) -> Option<String> {
-    (!keys.is_empty()).then(|| {
-        format!(
-            "These changes were made before the update to this version, and were not applied, because they could make \
-             the node unreachable: {}\nTo apply all of them: change a key, an address or the Wi-Fi password in \
-             {SETTINGS_FILE}, and reboot. Or {AGAIN_COMMAND}\n",
-            keys.join(", ")
         )
     })
 }

@@ -198,30 +198,19 @@ fn interrupted_change_is_completed_or_undone() {
 }
 
 #[test]
-fn card_of_an_older_version_loses_only_sae() {
-    for (edited_letters, expected_letters) in [("a", "ax"), ("b", "xb")] {
-        let card = member_card(&settings("a", "old password"));
-        let wifi = card.read_text(WIFI_FILE).replace("old password", "changed by hand");
-        card.remove(RECORD_FILE);
-        card.write(WIFI_FILE, &wifi.replace("WPA-PSK", "WPA-PSK SAE"));
-        card.write(KEYS_FILE, &format!("{}\n{}\n", key('a'), key('x')));
-        card.boot_with(&settings("a", ""));
-        card.boot_with(&settings(edited_letters, ""));
-        assert_eq!((card.read_text(WIFI_FILE), card.key_letters().as_str()), (wifi, expected_letters));
-        card.assert_boot_writes_nothing();
-    }
-}
-
-#[test]
-fn update_does_not_apply_edits_that_the_older_version_ignored() {
+fn edits_that_the_record_lists_as_ignored_wait_for_the_next_edit() {
     let old_edit = "hostname = 'node1'\nrole = 'master'\n[network]\naddress = '10.0.0.2/24'\n";
+    let read_record = |card: &FirstBootTestCard| -> serde_json::Value {
+        serde_json::from_str(&card.read_text(RECORD_FILE)).unwrap()
+    };
     let updated_card = || {
         let card = member_card(&settings("a", "old password"));
-        card.remove(RECORD_FILE);
+        let mut record = read_record(&card);
+        record["ignored"] = read_record(&member_card(old_edit))["applied"].take();
+        card.write(RECORD_FILE, &record.to_string());
         card.boot_with(old_edit);
         card.assert_boot_writes_nothing();
         assert!(card.key_letters() == "a" && card.exists(WIFI_FILE) && !card.exists(NETWORK_FILE));
-        assert!(card.read_text(ERRORS_FILE).contains("unreachable: ssh, wifi, network, console\r\n"));
         card
     };
     let card = updated_card();
@@ -239,21 +228,6 @@ fn update_does_not_apply_edits_that_the_older_version_ignored() {
     assert!(!card.exists(ERRORS_FILE));
     card.boot_with(old_edit);
     assert!(card.exists(NETWORK_FILE));
-}
-
-#[test]
-fn update_keeps_the_wifi_despite_an_ignored_file_of_imager() {
-    let wifi = |password: &str| format!("country=FI\nssid=\"home\"\npsk=\"{password}\"\n");
-    let card = FirstBootTestCard::new(Some("# Nothing is set.\n"));
-    card.write("boot/wpa_supplicant.conf", &wifi("old password"));
-    card.join_cluster();
-    card.remove(RECORD_FILE);
-    card.write("boot/wpa_supplicant.conf", &wifi("ignored password"));
-    card.run_first_boot().unwrap();
-    card.assert_boot_writes_nothing();
-    assert!(card.read_text(WIFI_FILE).contains("old password") && card.exists(ERRORS_FILE));
-    card.boot_with("[wifi]\ncountry = 'FI'\nssid = 'home'\npassword = 'ignored password'\n");
-    assert!(card.read_text(WIFI_FILE).contains("ignored password") && !card.exists(ERRORS_FILE));
 }
 
 #[test]
