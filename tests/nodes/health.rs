@@ -18,7 +18,7 @@ fn kubelet_that_cannot_start_shows_in_all_reports() {
     cluster.run(1, "mv /var/lib/bramble/pods /var/lib/bramble/pods.old && touch /var/lib/bramble/pods");
     cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_agent(1, "reports the fault", |info| {
-        info.faults.iter().flatten().any(|fault| fault.message.contains(FAULT))
+        info.faults.iter().any(|fault| fault.message.contains(FAULT))
     });
     cluster.wait_until_ok("the API answers", |cluster| cluster.get_from_api(1, "/api/v1/nodes"));
     for command in REPORTS {

@@ -57,7 +57,7 @@ impl TestCluster {
     #[track_caller]
     pub fn wait_for_fault(&self, node: usize, name: &str, cause: &str) {
         self.wait_for_agent(node, &format!("reports the fault {name}: {cause}"), |info| {
-            info.all_faults().iter().any(|fault| fault.name == name && fault.message.contains(cause))
+            info.faults.iter().any(|fault| fault.name == name && fault.message.contains(cause))
         });
     }
 

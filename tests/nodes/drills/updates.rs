@@ -3,9 +3,8 @@
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
-use tests::TestCluster;
 
-use super::harness::{Application, DrillCluster, DrillRun, drills};
+use super::harness::{DrillCluster, DrillRun, drills};
 use crate::state::settings::{patch_command, wait_for_value};
 
 const OLD_VERSION: &str = "0.0.9";
@@ -117,4 +116,3 @@ fn notice(drill: &mut DrillRun<'_>) {
     drill.probe(|cluster| cluster.run(1, "kube-config upgrade --window --json").contains("agreedNotices"));
     drill.repair_risk();
 }
-

@@ -129,7 +129,7 @@ fn check_traefik_class(client: &IngressClient<'_>) {
     cluster.run(1, "kubectl delete ingressclass traefik");
     cluster.wait_until_caught_up();
     assert_eq!(client.fetch_status(page), "503");
-    cluster.run(1, "kube-config enable-addon traefik-middlewares");
+    cluster.run(1, "kube-config enable-addon traefik");
     client.apply(TRAEFIK_OBJECTS);
     client.assert_page(page, "application /x 0");
     assert_eq!(client.fetch_status("http://k3s.test/app/x"), "401");

@@ -34,7 +34,7 @@ fn assert_pods_reach_each_other(cluster: &TestCluster) {
 
 pub(super) fn wait_for_fault(cluster: &TestCluster, node: usize, cause: &str) {
     cluster.wait_for_agent(node, &format!("reports that {cause}"), |info| {
-        info.faults.iter().flatten().any(|fault| fault.message.contains(cause))
+        info.faults.iter().any(|fault| fault.message.contains(cause))
     });
 }
 

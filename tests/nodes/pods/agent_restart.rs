@@ -53,7 +53,7 @@ fn check_backup_program_sees_volumes(cluster: &TestCluster) {
     );
     assert_eq!(cluster.run(1, "kubectl exec app -- cat /data/restored /cache/restored"), "a\nb\n");
 
-    // An older agent has made neither the mounts nor the directories.
+    // The previous agent has made neither the mounts nor the directories.
     cluster.run(1, "cd /var/lib/kubelet/pods && umount */volumes/*/* && rm -r ./*");
     // A file with the directory's name lets the first attempt fail.
     cluster.run(1, &format!("touch /var/lib/kubelet/pods/{uid}"));

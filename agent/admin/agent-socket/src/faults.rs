@@ -47,18 +47,4 @@ impl AgentInfo {
         let names = self.raft.as_ref().and_then(|raft| raft["learners"].as_array());
         names.into_iter().flatten().filter_map(|name| name.as_str()).collect()
     }
-
-    /// Returns the faults, also of an older agent that still runs after an upgrade of the package.
-    pub fn all_faults(&self) -> Vec<NodeFault> {
-        match (&self.faults, &self.problem) {
-            (Some(faults), _) => faults.clone(),
-            (None, Some(problem)) => {
-                vec![NodeFault::with_log_remedy(ProblemKind::AgentFailed, FaultImpact::Api, problem)]
-            }
-            (None, None) if self.role.is_in_cluster() && self.leader.is_none() => {
-                vec![no_leader_fault(&self.node, &self.voters)]
-            }
-            (None, None) => Vec::new(),
-        }
-    }
 }

@@ -105,7 +105,7 @@ fn add_copied_volume(api: &FakeApi, application: &SampleApplication, copy_node: 
     api.put_object("persistentvolumeclaims", claim);
     let kinds = [json!({"Directory": {"epoch": 1}}), json!({"Copy": {"epoch": 1, "age_seconds": 240}})];
     for (node, kind) in [node, copy_node].into_iter().zip(kinds) {
-        let stored = json!({"volume": volume_name, "path": "/v", "kind": kind, "usedBytes": used_bytes});
+        let stored = json!({"volume": volume_name, "path": "/v", "kind": kind, "usedBytes": used_bytes, "details": {}});
         api.machines.send_modify(|state| {
             let report = state.usage_reports.entry(node.to_owned()).or_default();
             report.stored_volumes.extend(serde_json::from_value(stored).ok());

@@ -15,8 +15,6 @@ pub enum MuteError {
     UnknownProblem(String),
     #[error("the problem {0:?} is not muted: `kube-config mute` shows the muted problems")]
     NotMuted(String),
-    #[error("the cluster has not kept the change: update all nodes, and try again")]
-    NotStored,
 }
 
 /// Takes the object ClusterSettings as the store has it. An unreadable object mutes nothing.
@@ -43,7 +41,7 @@ pub async fn run_mute_command(
         MuteRequest::Unmute(id) if ids.contains(&id) => ids.retain(|muted| *muted != id),
         MuteRequest::Unmute(id) => return Err(MuteError::NotMuted(id)),
     }
-    change_settings(client, &SettingsSpec { muted_problems: Some(ids), ..SettingsSpec::default() }).await?;
-    // The schema of an earlier leader drops the field.
-    read_settings(client).await?.muted_problems.ok_or(MuteError::NotStored)
+    let changes = SettingsSpec { muted_problems: Some(ids.clone()), ..SettingsSpec::default() };
+    change_settings(client, &changes).await?;
+    Ok(ids)
 }

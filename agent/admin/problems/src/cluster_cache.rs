@@ -83,8 +83,6 @@ pub enum SyncState {
     #[default]
     Pending,
     Synced,
-    /// The API works, but does not list this kind for nodes.
-    Forbidden,
     /// The watch failed for this reason, a sentence for users.
     Failed(String),
 }
@@ -170,11 +168,6 @@ impl<R: TableRow> RowCache<R> {
         }
         self.sync_state = SyncState::Failed(reason);
         self.incomplete_list.clear();
-    }
-
-    /// Drops the rows, because nothing updates them.
-    pub fn mark_forbidden(&mut self) {
-        *self = Self { sync_state: SyncState::Forbidden, ..Self::default() };
     }
 
     /// Applies a watch event. Returns whether the rows changed.
@@ -302,10 +295,8 @@ impl ClusterCache {
 
     /// Returns `None` while all kinds are in sync and there is a Raft leader.
     pub fn current_outage(&self) -> Option<ApiOutage> {
-        let unsynced_states = || {
-            self.sync_states()
-                .filter(|(sync_state, _)| !matches!(sync_state, SyncState::Synced | SyncState::Forbidden))
-        };
+        let unsynced_states =
+            || self.sync_states().filter(|(sync_state, _)| !matches!(sync_state, SyncState::Synced));
         let last_synced = unsynced_states().map(|(_, time)| ObjectTime(time)).min();
         let since = match (last_synced, self.leaderless_since) {
             (None, None) => return None,

@@ -93,8 +93,7 @@ impl MachineSummary {
     pub fn facts(&self) -> Vec<(&'static str, String)> {
         let amounts = &self.report.amounts;
         let used = |available: Option<u64>, total: Option<u64>| {
-            // Older agents send a total of 0 if they cannot read it.
-            let (Some(available), Some(total @ 1..)) = (available, total) else {
+            let (Some(available), Some(total)) = (available, total) else {
                 return "unknown".to_owned();
             };
             let gibibytes = |bytes: u64| bytes as f64 / f64::from(1 << 30);

@@ -66,8 +66,6 @@ pub enum KindAvailability {
     Always,
     /// The cluster may not have the definition of the kind. It then has no objects.
     MayBeMissing,
-    /// A leader with an earlier version does not list the kind for nodes. Its objects are then unknown.
-    MayBeForbidden,
 }
 
 /// A row of a table, made from one API object.

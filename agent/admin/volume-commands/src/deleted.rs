@@ -90,13 +90,9 @@ impl VolumeCommand<'_> {
             "{id:?} is not the name of a volume's data"
         );
         let uri = format!("/api/v1/nodes/{}/proxy/volumes/deleted/{id}{suffix}", data.node);
-        let result = self
-            .client
-            .request_bytes(http::Request::builder().method(method).uri(uri).body(Vec::new())?)
-            .await;
-        let lacks_route = result.as_ref().is_err_and(|error| error.status_code() == Some(404));
-        ensure!(!lacks_route, "{} has an earlier version of Bramble: upgrade that node", data.node);
-        Ok(result.map(drop)?)
+        let request = http::Request::builder().method(method).uri(uri).body(Vec::new())?;
+        self.client.request_bytes(request).await?;
+        Ok(())
     }
 
     /// Waits until a deletion of this claim has reached its node, unless that node is down. Returns the present claim.

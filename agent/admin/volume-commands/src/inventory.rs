@@ -68,7 +68,6 @@ pub(super) fn is_former_copy(
                 && Some(&owner.claim) != new_claim)
     };
     data.copy_age_seconds().is_some()
-        && data.stored.details.is_some()
         && !volumes.iter().any(|owner| !owner.is_claim_gone() && needs_copy(owner))
 }
 
@@ -324,7 +323,7 @@ fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume, nodes: &[Node]) -> Vo
         copy: volume.copy_node.clone().map(|node| VolumeCopySummary {
             node,
             age_seconds: copy.and_then(NodeData::copy_age_seconds),
-            verified_seconds: copy.and_then(|copy| copy.stored.details.as_ref()?.verified_seconds),
+            verified_seconds: copy.and_then(|copy| copy.stored.details.verified_seconds),
             damaged_files: copy.map_or(0, NodeData::damaged_files),
         }),
         problem: describe_problem(survey, owner, copy, nodes),
@@ -341,7 +340,7 @@ mod tests {
     fn copy_that_a_cancelled_recovery_has_renamed_is_offered_again() {
         let origin =
             DataOrigin { volume: "pvc-1".to_owned(), claim: "home/db".to_owned(), node: String::new() };
-        let details = Some(DataDetails { origin, ..DataDetails::default() });
+        let details = DataDetails { origin, ..DataDetails::default() };
         let kind = StoredVolumeKind::Copy { epoch: 0, age_seconds: 1 };
         let (path, used_bytes, problem) = Default::default();
         let stored = StoredVolume { volume: "pvc-2".to_owned(), path, kind, used_bytes, problem, details };

@@ -30,7 +30,7 @@ fn select_data<'a>(survey: &'a VolumeSurvey, volume: &LocalVolume, from: &str) -
 
 fn describe_choice(claim: &ClaimName, data: &NodeData, needs_kind: bool) -> String {
     let describe = |seconds| describe_age(Duration::from_secs(seconds));
-    let unchanged_seconds = data.stored.details.as_ref().and_then(|details| details.unchanged_seconds);
+    let unchanged_seconds = data.stored.details.unchanged_seconds;
     let age = match (data.copy_age_seconds(), unchanged_seconds) {
         (Some(age), _) => format!("{} old", describe(age)),
         (None, Some(age)) => format!("last changed {} ago", describe(age)),
@@ -144,10 +144,6 @@ impl VolumeCommand<'_> {
             }
         };
         let node = &data.node;
-        ensure!(
-            data.stored.details.is_some() || !data.is_directory(),
-            "the version of Bramble on {node} cannot return to its directory safely: upgrade that node"
-        );
         self.progress.report(match data.copy_age_seconds() {
             Some(age) => {
                 let (copy, age) = (

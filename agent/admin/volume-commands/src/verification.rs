@@ -66,8 +66,7 @@ impl VolumeCommand<'_> {
         ensure!(survey.silent_nodes.is_empty(), "{node} does not respond");
         Ok(survey
             .find_copy(&owner.volume, node)
-            .and_then(|copy| copy.stored.details.clone())
-            .map(|details| DataDetails { damaged_files, ..details }))
+            .map(|copy| DataDetails { damaged_files, ..copy.stored.details.clone() }))
     }
 
     /// Returns the number of damaged files that the node has found.

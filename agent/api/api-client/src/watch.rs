@@ -120,8 +120,8 @@ where
         self
     }
 
-    /// Lets the component catch up while the API refuses the list with 403 or 404: the kind may not be installed, or an
-    /// older leader may not let nodes read it.
+    /// Lets the component catch up while the API refuses the list with 403 or 404: the kind may not be installed, or
+    /// the node may not have the permission yet.
     #[must_use]
     pub fn optional(mut self) -> Self {
         self.requests.is_optional = true;

@@ -38,7 +38,7 @@ impl NodeAgent {
             voters: Vec::new(),
             is_last_node: state.iter().flatten().any(|state| self.is_last_node(state)),
             problem: None,
-            faults: None,
+            faults: Vec::new(),
             state_copy_age: newest_copy.map(|copy| copy.age().as_secs()),
             recovery,
             keys: Vec::new(),
@@ -80,7 +80,7 @@ impl NodeAgent {
                 .collect()
         };
         info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
-        info.faults = Some(faults);
+        info.faults = faults;
         Ok(info)
     }
 

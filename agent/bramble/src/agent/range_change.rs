@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use agent_socket::ProgressReporter;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::join::ClusterSettings;
 use cluster::range_change::RangeChange;
-use futures::future::join_all;
 use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
 use tokio::time::timeout;
 
@@ -17,7 +16,6 @@ use crate::networking::node_address::is_address_in_ranges;
 
 /// The leader writes each Service separately, which takes minutes for thousands of Services on a slow card.
 const RENUMBERING_TIMEOUT: Duration = Duration::from_secs(300);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl NodeAgent {
@@ -25,39 +23,12 @@ impl NodeAgent {
     pub async fn change_ranges(&self, change: RangeChange, progress: &ProgressReporter) -> Result<String> {
         let _change = self.change_lock.lock().await;
         self.ensure_data_directory_is_writable().await?;
-        self.ensure_nodes_follow_ranges(progress).await?;
         self.request_and_adopt_ranges(change, progress).await?;
         let node = self.require_running_node()?;
         node.wait_until_api_is_ready()
             .await
             .context("the cluster has the new ranges, but cannot be used yet")?;
         Ok(describe_ranges(&node.state.settings))
-    }
-
-    /// An agent follows new ranges if its version reports its uptime. A silent node cannot be checked.
-    async fn ensure_nodes_follow_ranges(&self, progress: &ProgressReporter) -> Result<()> {
-        let node = self.require_running_node()?;
-        let (members, mut requests) = (node.roster.get(), Vec::new());
-        for member in members.iter() {
-            requests
-                .push(timeout(REPORT_TIMEOUT, node.health_check.machine_reports.fetch_report(&member.name)));
-        }
-        let reports = join_all(requests).await;
-        for (member, report) in members.iter().zip(reports) {
-            let Ok(Some(report)) = report else {
-                progress.report(format!(
-                    "{} does not answer. If its version lacks this command, its pods work only after its upgrade",
-                    member.name
-                ));
-                continue;
-            };
-            ensure!(
-                report.agent_uptime_seconds.is_some(),
-                "the version of {} cannot change its ranges: upgrade that node first",
-                member.name
-            );
-        }
-        Ok(())
     }
 
     async fn ensure_data_directory_is_writable(&self) -> Result<()> {

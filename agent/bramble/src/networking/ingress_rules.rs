@@ -22,8 +22,8 @@ pub async fn keep_ingress_rules_current(
 ) {
     let (mut settings, mut statuses) =
         (floating_addresses.settings.subscribe(), floating_addresses.statuses.subscribe());
-    // The ingress of an older version does not mark its sockets, so the rules would take its address away.
-    ingress.wait_until_older_process_is_replaced().await;
+    // The rules from before a restart stay until the ports of the sites are known.
+    ingress.wait_until_demand_is_known().await;
     if settings.wait_for(Option::is_some).await.is_err() {
         return;
     }

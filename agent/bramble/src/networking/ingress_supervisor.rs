@@ -4,7 +4,6 @@
 //! settings are outdated.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +33,6 @@ use crate::networking::ingress_process::{
 const SSH_PORT: u16 = 22;
 const FAULT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a replaced process may still connect to pods, for the requests that it has accepted.
-const HANDOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Pauses after the process failed. They double after each failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -50,8 +47,6 @@ pub struct IngressSupervisor {
     demand: watch::Sender<IngressDemand>,
     /// Whether a process with this program and these settings runs. `None` while a process is started, replaced or stopped.
     is_serving: watch::Sender<Option<bool>>,
-    /// Whether a process with another program or other settings ran when the agent started. `None` until that is known.
-    had_older_process: watch::Sender<Option<bool>>,
     /// The Service of the ingress, whose node ports also lead to sites.
     own_service: ObjectStore<Service>,
     site_ports: watch::Sender<SitePorts>,
@@ -77,7 +72,6 @@ impl IngressSupervisor {
             settings,
             demand: watch::Sender::new(None),
             is_serving: watch::Sender::new(None),
-            had_older_process: watch::Sender::new(None),
             own_service: ObjectStore::default(),
             crashes: Arc::default(),
             local_hosts: watch::Sender::new(None),
@@ -166,15 +160,9 @@ impl IngressSupervisor {
         });
     }
 
-    /// Waits until the demand is known, and no process of an earlier agent's version connects to pods any longer.
-    pub async fn wait_until_older_process_is_replaced(&self) {
-        // These waits cannot fail, because `self` has the senders.
+    pub async fn wait_until_demand_is_known(&self) {
+        // The wait cannot fail, because `self` has the sender.
         let _ = self.demand.subscribe().wait_for(Option::is_some).await;
-        let _ = self.had_older_process.subscribe().wait_for(Option::is_some).await;
-        if *self.had_older_process.borrow() == Some(true) {
-            let _ = self.is_serving.subscribe().wait_for(Option::is_some).await;
-            sleep(HANDOVER_GRACE_PERIOD).await;
-        }
     }
 
     /// Waits until the process serves all objects up to `revision`, and returns the revision that it has applied. If the
@@ -205,7 +193,6 @@ impl IngressSupervisor {
 
     /// A running process continues while the demand is unknown.
     async fn follow_demand(&self, mut demand: watch::Receiver<IngressDemand>) {
-        self.had_older_process.send_replace(Some(self.has_older_process().await));
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let is_needed = match demand.wait_for(Option::is_some).await {
@@ -249,15 +236,6 @@ impl IngressSupervisor {
             _ = demand.wait_for(|ports| is_process_needed(ports) == Some(false)) => {}
         }
         Ok(())
-    }
-
-    /// A process that does not answer in time counts as older.
-    async fn has_older_process(&self) -> bool {
-        let settings = serde_json::to_string(&self.settings).unwrap_or_default();
-        match RunningIngressProxy::find(&self.settings.control_socket).await {
-            Ok(process) => describe_process(&settings).ok() != Some(process.description),
-            Err(error) => error.kind() == ErrorKind::TimedOut,
-        }
     }
 
     async fn find_process(&self, description: &str) -> Option<RunningIngressProxy> {

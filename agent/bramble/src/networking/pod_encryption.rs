@@ -96,12 +96,10 @@ impl PodEncryption {
                 names.sort();
                 let message =
                     format!("packets to the pods of {} are dropped for lack of a key", names.join(", "));
-                let remedy = Remedy::new()
-                    .inspect(
-                        "See why the key is missing",
-                        RemedyCommand::new("kube-config info").on_node(names.first()?),
-                    )
-                    .advise("Upgrade a node that has an earlier version");
+                let remedy = Remedy::new().inspect(
+                    "See why the key is missing",
+                    RemedyCommand::new("kube-config info").on_node(names.first()?),
+                );
                 Some(NodeFault::new(ProblemKind::PodEncryption, FaultImpact::Warning, message, remedy))
             }
         }

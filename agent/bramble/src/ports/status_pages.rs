@@ -17,7 +17,7 @@ use dashboard::{
     ConfiguredHostNames, DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource,
 };
 use dns::DnsMetrics;
-use machine_monitor::{MachineMonitor, ObjectFaultRegistry};
+use machine_monitor::MachineMonitor;
 use prometheus_text::MetricsText;
 use proxy::ProxyMetrics;
 use settings_sync::NodeSettings;

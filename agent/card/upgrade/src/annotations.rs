@@ -25,10 +25,8 @@ pub const MANUAL_UPGRADE_ANNOTATION: &str = "bramble.io/cluster-upgrade";
 /// Stops the manual upgrade that the node directs. It is a separate annotation, so that the director cannot overwrite it.
 pub const UPGRADE_STOP_ANNOTATION: &str = "bramble.io/cluster-upgrade-stop";
 
-/// Begins the reason of [`UpgradeProgress::Failed`] after a failed trial. Older leaders look for this text.
+/// Begins the reason of [`UpgradeProgress::Failed`] after a failed trial.
 pub const ROLLBACK_REASON: &str = "the update was rolled back";
-/// Agents without a [`crate::RollbackReport`] begin the reason with this text.
-const OLD_ROLLBACK_REASON: &str = "the new system did not become healthy";
 /// The reason after `kube-config upgrade --fall-back`.
 pub(crate) const FALL_BACK_REASON: &str = "the node now runs another system";
 
@@ -102,17 +100,9 @@ pub struct UpgradeStatus {
     /// The slot that was running then, `a` or `b`. Empty if the node does not run from a Bramble card.
     pub slot: String,
     pub progress: UpgradeProgress,
-    /// Whether the node has booted the update, and has left it again. Older agents do not write this field.
-    pub rolled_back: Option<bool>,
-}
-
-impl UpgradeStatus {
-    /// An older agent, to which a rollback can lead, tells the rollback only by the start of its reason.
-    pub(crate) fn is_rolled_back(&self) -> bool {
-        let UpgradeProgress::Failed(reason) = &self.progress else { return false };
-        let old_reasons = [ROLLBACK_REASON, OLD_ROLLBACK_REASON, FALL_BACK_REASON];
-        self.rolled_back.unwrap_or_else(|| old_reasons.iter().any(|text| reason.starts_with(text)))
-    }
+    /// Whether the node has booted the update, and has left it again.
+    #[serde(default)]
+    pub rolled_back: bool,
 }
 
 /// What this machine runs: the ID of its boot, the slot, and the boot state on the card.
@@ -199,7 +189,7 @@ mod tests {
             boot: "x".into(),
             slot: "a".into(),
             progress: UpgradeProgress::Running,
-            rolled_back: None,
+            rolled_back: false,
         };
         let older_status =
             UpgradeStatus { id: "0".into(), progress: UpgradeProgress::Done, ..running_status.clone() };
@@ -238,19 +228,5 @@ mod tests {
             decide_upgrade_action(&request, Some(&done_status), &boot_status("z", Slot::A, state)),
             UpgradeAction::ReportFallBack
         );
-    }
-
-    #[test]
-    fn reason_tells_a_rollback_only_for_older_agents() {
-        for (reason, field, expected) in [
-            ("x", Some(true), true),
-            (ROLLBACK_REASON, Some(false), false),
-            ("the update was rolled back: x", None, true),
-            ("x", None, false),
-        ] {
-            let old_status = json!({"id": "1", "boot": "", "slot": "a", "progress": {"failed": reason}});
-            let status = UpgradeStatus { rolled_back: field, ..serde_json::from_value(old_status).unwrap() };
-            assert_eq!(status.is_rolled_back(), expected, "{status:?}");
-        }
     }
 }

@@ -170,7 +170,7 @@ pub struct JoinRequest {
     /// See [`ClusterMember::format`].
     #[serde(default)]
     pub format: u32,
-    /// Whether the node renews its certificates and accepts several CAs. Earlier versions do neither.
+    /// Always true. Without this field, a leader of 25db34d3 would issue a certificate that is valid for decades.
     #[serde(default)]
     pub renews_certificates: bool,
 }
@@ -215,7 +215,7 @@ pub struct ClusterSettings {
     pub service_cidr: Ipv4Net,
     /// The DNS domain of the cluster.
     pub domain: String,
-    /// The IPv6 ranges of a dual-stack cluster. Nodes with an earlier version ignore them, and use only IPv4.
+    /// The IPv6 ranges of a dual-stack cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<Ipv6Ranges>,
 }

@@ -29,7 +29,7 @@ pub struct Addon {
     /// Tells users what to do after they have enabled the add-on.
     pub next_step: &'static str,
     manifests: fn(AddonSettings) -> Vec<ManifestFile>,
-    /// The name in earlier versions, which commands still accept.
+    /// The name under which earlier versions have stored the inventory.
     former_name: Option<&'static str>,
     /// The ingress controller, as its IngressClasses name it, whose definitions the add-on substitutes.
     substituted_controller: Option<&'static str>,
@@ -95,7 +95,7 @@ pub static ADDONS: [Addon; 5] = [
 
 impl Addon {
     pub fn find(name: &str) -> Option<&'static Self> {
-        ADDONS.iter().find(|addon| addon.name == name || addon.former_name == Some(name))
+        ADDONS.iter().find(|addon| addon.name == name)
     }
 
     /// The definitions of the kinds that the add-on installs.
@@ -158,7 +158,7 @@ impl Addon {
             .with_substituted_controller(self.substituted_controller)
     }
 
-    /// Moves the inventory of the former name. An older leader would delete all objects in it that it does not know.
+    /// Moves the inventory of the former name.
     async fn migrated_source(&self, client: &ApiClient) -> Result<ManifestSource, ApiError> {
         let source = self.source(client, self.name);
         if let Some(name) = self.former_name {

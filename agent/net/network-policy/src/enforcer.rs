@@ -140,7 +140,7 @@ impl PolicyEnforcer {
 
     /// Runs until the future is dropped. The rules remain in the kernel.
     pub async fn run(mut self, client: ApiClient, mut site_ports: watch::Receiver<SitePorts>) {
-        let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone())).optional();
+        let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone()));
         let mut policy_events = pin!(policy_watch.into_stream());
         let mut ruleset_changes = RulesetNotifications::subscribe()
             .inspect_err(|error| tracing::debug!(%error, "cannot watch nf_tables rules"))
@@ -202,16 +202,7 @@ impl PolicyEnforcer {
         events: &EventRecorder,
     ) -> bool {
         // Until the policies are known, the rules from before a restart remain.
-        let Some(policies) = self.policies.current() else {
-            // A leader with an older version does not let nodes read policies, and pods must start nevertheless. If the
-            // node has rules, the cluster has policies, and the refusal has another reason.
-            let needs_no_rules =
-                self.policies.is_forbidden && nft_table::are_tables_intact(&[]).await.unwrap_or(false);
-            if needs_no_rules {
-                self.starting_pods.drain(..).for_each(StartingPod::start);
-            }
-            return needs_no_rules;
-        };
+        let Some(policies) = self.policies.current() else { return false };
         if policies.is_empty() {
             let had_policies = peers.take().is_some();
             self.state.clear();
@@ -415,8 +406,6 @@ struct PolicyList {
     /// `None` until the first list is complete.
     current: Option<PoliciesByName>,
     incomplete_list: PoliciesByName,
-    /// Whether the API server has refused a list.
-    is_forbidden: bool,
 }
 
 impl PolicyList {
@@ -441,9 +430,6 @@ impl PolicyList {
             }
             Ok(ObjectEvent::Delete(policy)) => {
                 self.current.get_or_insert_default().remove(&key(&policy));
-            }
-            Err(ListWatchError::InitialListFailed(error)) if error.status_code() == Some(403) => {
-                self.is_forbidden = true;
             }
             Err(_) => {}
         }
@@ -537,6 +523,6 @@ mod tests {
         let error = ListWatchError::InitialListFailed(api_client::ApiError::Status(Box::new(status)));
         let mut policies = PolicyList::default();
         policies.apply_event(Err(error));
-        assert!(policies.is_forbidden && policies.current().is_none());
+        assert!(policies.current().is_none());
     }
 }

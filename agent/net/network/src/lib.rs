@@ -288,7 +288,7 @@ impl NodeNetwork {
             })
             .is_ok();
         if isolates_pods {
-            pods::pod_links::isolate_existing_pods(&handle, bridge.index, config.pod_gateway()).await?;
+            pods::pod_links::isolate_existing_pods(&handle, bridge.index).await?;
         }
         let events = kernel::address_monitor::subscribe_to_network_changes(config.node_ip).await?;
         let network = Arc::new_cyclic(|network| {

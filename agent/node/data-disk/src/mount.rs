@@ -100,7 +100,6 @@ pub(crate) fn check_and_mount(device: &Path, uuid: &str, mount_point: &Path) -> 
     Err(error)
 }
 
-/// The options are also in the drop-in for earlier versions.
 pub(crate) fn mount_disk(device: &Path, mount_point: &Path, flags: MountFlags) -> Result<()> {
     let flags = flags | MountFlags::NOATIME | MountFlags::NODEV;
     rustix::mount::mount(device, mount_point, "ext4", flags, c"errors=remount-ro")
@@ -121,20 +120,4 @@ pub(crate) fn unmount_if_mounted(mount_point: &Path) -> Result<()> {
             Err(error) => return Err(file_error("unmount", mount_point)(error)),
         }
     }
-}
-
-/// Returns a drop-in for `bramble.service`. After a rollback to a version that does not know data disks, it mounts the
-/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card. Cards of those versions
-/// have no `/bin/sh`.
-pub(crate) fn drop_in_text(directory: &DataDirectory, uuid: &str) -> String {
-    let path = directory.path().display();
-    format!(
-        "# Written by `kube-config data-disk`, for versions of Bramble that do not mount the data disk themselves.\n\
-         [Service]\n\
-         ExecStartPre=/bin/bash -c '\\\n  \
-           if [ ! -f {path}/containers ] || kube-config data-disk --help >/dev/null 2>&1; then exit 0; fi; \\\n  \
-           e2fsck -p UUID={uuid}; \\\n  \
-           mount -t ext4 -o noatime,nodev,errors=remount-ro UUID={uuid} {path} && exit 0; \\\n  \
-           echo \"the data disk (UUID {uuid}) is missing: connect it\"; sleep 5; exit 1'\n"
-    )
 }

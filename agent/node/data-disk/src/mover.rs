@@ -17,7 +17,7 @@ use crate::directory::{
 use crate::error::{DataDiskError, Result, file_error};
 use crate::locks::DataLocks;
 use crate::mount::{
-    check_and_mount, drop_in_text, find_disk, mount_data_disk, mount_disk, release_disk, unmount_if_mounted,
+    check_and_mount, find_disk, mount_data_disk, mount_disk, release_disk, unmount_if_mounted,
 };
 use crate::plan::{
     DiskContent, DiskRefusal, ErasePermission, MoveKind, MoveStep, MovingNode, choose_move,
@@ -37,7 +37,7 @@ pub struct MoveEnvironment {
     pub node_name: String,
     pub directory: DataDirectory,
     pub run_dir: PathBuf,
-    /// The drop-in of `bramble.service`.
+    /// The drop-in of `bramble.service` that earlier versions wrote. It would mount a disk that the node has given up.
     pub drop_in_file: PathBuf,
     /// The kubelet mounts `logs` of the data directory here if the two are on different file systems.
     pub pod_logs_dir: PathBuf,
@@ -69,7 +69,6 @@ impl MoveEnvironment {
     fn require_movable_directory(&self) -> Result<()> {
         let path = self.directory.path();
         let unsuitable = |reason| Err(DataDiskError::UnsuitableDirectory { path: path.to_owned(), reason });
-        // The drop-in has the path in a shell command.
         let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-".contains(byte);
         if !path.as_os_str().as_encoded_bytes().iter().all(is_plain) {
             return unsuitable("its path may only have letters, digits and the characters / . _ -");
@@ -238,15 +237,6 @@ impl DataMove {
             MoveStep::MarkOutdated => rename_marker(aside, MARKER_FILE, OUTDATED_MARKER_FILE),
             MoveStep::CreatePlaceholder => directory.create_placeholder(&marker),
             MoveStep::RemovePlaceholder => directory.remove_placeholder(),
-            MoveStep::WriteDropIn => {
-                let parent = drop_in_file.parent().unwrap_or(drop_in_file);
-                fs::create_dir_all(parent)
-                    .and_then(|()| {
-                        sys::write_atomic(drop_in_file, drop_in_text(directory, &self.uuid).as_bytes())
-                    })
-                    .map_err(file_error("write", drop_in_file))?;
-                sync_file_system(parent)
-            }
             MoveStep::RemoveDropIn => remove_file_if_exists(drop_in_file),
             MoveStep::Exchange => directory.exchange_with_spare(),
             MoveStep::MountInPlace => check_and_mount(&find_disk(&self.uuid)?, &self.uuid, directory.path()),

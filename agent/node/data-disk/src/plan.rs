@@ -79,7 +79,6 @@ pub enum MoveStep {
     /// Creates a placeholder in the spare directory.
     CreatePlaceholder,
     RemovePlaceholder,
-    WriteDropIn,
     RemoveDropIn,
     /// Exchanges the data directory with the spare one, which commits the move.
     Exchange,
@@ -98,7 +97,6 @@ impl MoveKind {
             Self::Format => &[
                 RemoveSpare,
                 CreatePlaceholder,
-                WriteDropIn,
                 FormatDisk,
                 MountAside,
                 MarkIncomplete,
@@ -116,7 +114,6 @@ impl MoveKind {
                 RequireNoNodeData,
                 RemoveSpare,
                 CreatePlaceholder,
-                WriteDropIn,
                 Exchange,
                 MountInPlace,
                 RemoveSpare,

@@ -62,8 +62,6 @@ pub enum LocalVolumeError {
     RecordDamaged { directory: PathBuf, name: String, source: ProtectedFileError },
     #[error("cannot write the record of the volume's history")]
     WriteRecord(#[from] StateFileError),
-    #[error("the leader's version of Bramble is too old for a safe move: upgrade all voters")]
-    LeaderTooOld,
     #[error("the volume's class enforces sizes, but the file system of {0} has no project quotas")]
     NoProjectQuotas(PathBuf),
     #[error(

@@ -38,7 +38,7 @@ pub(crate) fn read_confirmation_age(store: &CopyStore) -> Option<u64> {
 }
 
 fn describe(volume: String, path: PathBuf, kind: StoredVolumeKind, details: DataDetails) -> StoredVolume {
-    StoredVolume { volume, path, kind, used_bytes: None, problem: None, details: Some(details) }
+    StoredVolume { volume, path, kind, used_bytes: None, problem: None, details }
 }
 
 /// Returns what the copy in `path` says about itself.
@@ -157,7 +157,7 @@ impl VolumeDirectories {
         if path.extension().is_some_and(|extension| extension == "copy") {
             let copy = describe_copy(path.clone());
             details.unchanged_seconds = copy.exportable_age_seconds();
-            let DataDetails { origin, history, .. } = copy.details.unwrap_or_default();
+            let DataDetails { origin, history, .. } = copy.details;
             (details.origin, copy_history) = (origin, Some(history));
         }
         let id = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

@@ -127,7 +127,6 @@ impl VolumeCopyService {
     pub fn router(self: &Arc<Self>) -> Router {
         Router::new()
             .route("/volumes", get(reports::serve_stored_volumes))
-            .route("/volumes/{name}/copy", get(reports::serve_copy))
             .route("/volumes/{name}/transfer", post(transfer_steps::serve_transfer_step))
             .route("/volumes/{name}/verify", post(verification::serve_verification))
             .route("/volumes/deleted/{id}", delete(deleted_volumes::serve_erasure))

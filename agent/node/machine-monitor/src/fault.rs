@@ -35,7 +35,7 @@ pub struct NodeFault {
     pub impact: FaultImpact,
     /// What has failed and why, without a full stop.
     pub message: String,
-    /// The steps as text, for older agents.
+    /// The steps as text, for scripts that read `/api/status` or `kube-config info --json`.
     remedy: String,
     #[serde(default, skip_serializing_if = "Remedy::is_empty")]
     remedy_steps: Remedy,
@@ -66,7 +66,7 @@ impl NodeFault {
     }
 
     pub fn remedy(&self) -> Remedy {
-        self.remedy_steps.or_text(&self.remedy)
+        self.remedy_steps.clone()
     }
 
     pub fn severity(&self) -> ProblemSeverity {

@@ -116,7 +116,7 @@ mod tests {
                 are_spare_blocks_low: None,
                 file_system_errors: Some(0),
                 is_read_only: Some(false),
-                faulty_disks: None,
+                faulty_disks: Vec::new(),
             },
             amounts: MachineReport::read(Path::new("/"), Path::new("/")).amounts,
             ..MachineReport::default()

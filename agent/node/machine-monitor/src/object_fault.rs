@@ -29,16 +29,13 @@ pub struct ObjectFault {
     pub reason: String,
     /// What has failed, in whole sentences. Users see it without signing in, so it has only names and the agent's own words.
     pub explanation: String,
-    /// The steps as text, for older agents.
+    /// The steps as text, for scripts that read `/api/status`.
     next_step: String,
     #[serde(skip_serializing_if = "Remedy::is_empty")]
     remedy_steps: Remedy,
-    /// Older agents send no severity.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    severity: Option<ProblemSeverity>,
+    severity: ProblemSeverity,
     /// Text from objects, containers or other programs. It can contain secrets, so users have to sign in to see it.
     pub detail: String,
-    #[serde(default = "UpdateImpact::unknown")]
     pub update_impact: UpdateImpact,
     /// True if the reporter can withdraw the fault without evidence of a repair, so that its end is not announced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -57,22 +54,16 @@ pub enum UpdateImpact {
     #[default]
     BlocksIfNew,
     Harmless,
-    /// An agent of another version has reported the fault.
+    /// A newer agent has reported the fault.
     #[serde(other)]
     Unknown,
-}
-
-impl UpdateImpact {
-    fn unknown() -> Self {
-        Self::Unknown
-    }
 }
 
 impl ObjectFault {
     /// Creates a fault without texts. `kind` is the kind of the object.
     pub fn new(problem: ProblemKind, kind: &str, namespace: &str, name: &str) -> Self {
         let [kind, namespace, name, reason] = [kind, namespace, name, problem.reason()].map(str::to_owned);
-        Self { kind, namespace, name, reason, severity: Some(problem.severity()), ..Self::default() }
+        Self { kind, namespace, name, reason, severity: problem.severity(), ..Self::default() }
     }
 
     /// Describes a file of manifests, or the file of a static pod, that a node cannot apply.
@@ -138,7 +129,7 @@ impl ObjectFault {
 
     #[must_use]
     pub fn with_severity(self, severity: ProblemSeverity) -> Self {
-        Self { severity: Some(severity), ..self }
+        Self { severity, ..self }
     }
 
     #[must_use]
@@ -157,13 +148,11 @@ impl ObjectFault {
     }
 
     pub fn remedy(&self) -> Remedy {
-        self.remedy_steps.or_text(&self.next_step)
+        self.remedy_steps.clone()
     }
 
     pub fn severity(&self) -> ProblemSeverity {
         self.severity
-            .or_else(|| ProblemKind::from_reason(&self.reason).map(ProblemKind::severity))
-            .unwrap_or_default()
     }
 
     pub fn is(&self, problem: ProblemKind) -> bool {

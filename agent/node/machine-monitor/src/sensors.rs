@@ -27,7 +27,7 @@ pub struct PowerAlarm {
 }
 
 /// The health of the disk with the agent's state: an SD card, an eMMC chip or another disk. Unknown values are
-/// `None`. Those that older agents refuse as `null` are left out of the JSON.
+/// `None`. Some of them are left out of the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageHealth {
@@ -41,27 +41,11 @@ pub struct StorageHealth {
     /// Whether the agent cannot write its state. The kernel protects a file system in this way after an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_read_only: Option<bool>,
-    /// The file systems that have errors or refuse writes. Older agents report only the two values above.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub faulty_disks: Option<Vec<MountedDisk>>,
+    /// The file systems that have errors or refuse writes.
+    pub faulty_disks: Vec<MountedDisk>,
 }
 
 impl StorageHealth {
-    /// The errors of an older agent belong to a disk without a name.
-    pub fn list_faulty_disks(&self) -> Vec<MountedDisk> {
-        self.faulty_disks.clone().unwrap_or_else(|| {
-            let (errors, is_read_only) =
-                (self.file_system_errors.unwrap_or(0), self.is_read_only == Some(true));
-            let disk = MountedDisk {
-                errors,
-                is_read_only,
-                has_data_directory: is_read_only,
-                ..MountedDisk::default()
-            };
-            Vec::from_iter(Some(disk).filter(is_faulty))
-        })
-    }
-
     /// Whether an eMMC chip has nearly reached the end of its life time.
     pub fn is_worn_out(&self) -> bool {
         self.used_life_percent.is_some_and(|percent| percent >= WORN_PERCENT)
@@ -190,7 +174,7 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
             .flatten()
             .find(|disk| disk.has_data_directory)
             .map(|disk| disk.is_read_only),
-        faulty_disks: mounted_disks.map(|disks| disks.into_iter().filter(is_faulty).collect()),
+        faulty_disks: mounted_disks.into_iter().flatten().filter(is_faulty).collect(),
     }
 }
 
@@ -276,12 +260,12 @@ mod tests {
             are_spare_blocks_low: Some(true),
             file_system_errors: Some(3),
             is_read_only: Some(true),
-            faulty_disks: Some(vec![MountedDisk {
+            faulty_disks: vec![MountedDisk {
                 has_system: true,
                 has_data_directory: true,
                 is_read_only: true,
                 ..MountedDisk::default()
-            }]),
+            }],
         };
         assert_eq!(read_storage_health(root.path(), root.path()), expected);
         let missing = root.path().join("missing");

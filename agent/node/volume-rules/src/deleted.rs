@@ -68,7 +68,7 @@ pub struct DeletedVolumeSpec {
 }
 
 impl DeletedVolumeSpec {
-    /// Returns `None` if the API server has an earlier version, which hides the class and the modes from nodes.
+    /// Returns `None` unless the volume is a local volume with a class, a capacity and access modes.
     pub fn parse(volume: &PersistentVolume) -> Option<Self> {
         let spec = volume.spec.clone()?;
         Some(Self {

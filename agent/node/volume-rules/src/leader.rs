@@ -108,11 +108,6 @@ fn plan_move(
     cluster: &dyn TransferCluster,
 ) -> Option<VolumeChange> {
     let refuse = |reason: String| Some(VolumeChange::end_transfer(volume, Some(reason)));
-    if !matches!(request.step, TransferStep::Copy | TransferStep::Stop) {
-        return refuse(
-            "the request is of an earlier version: repeat it on a node that has been upgraded".to_owned(),
-        );
-    }
     let mut volumes = cluster.list_application(volume);
     #[cfg(test)]
     volumes.retain(|other| other.name == volume.name || !InjectedBug::VolumesMoveAlone.is_active());
@@ -296,7 +291,7 @@ impl StepRequest {
             let nodes = match self.transfer.step {
                 TransferStep::Check | TransferStep::Copy | TransferStep::Stop => vec![old_node, new_node],
                 TransferStep::Release => vec![old_node],
-                // A node of an earlier version builds the directory when it activates it.
+                // A stored recovery of an earlier format names no data. Its node builds the directory during the activation.
                 TransferStep::Recover if part.history.is_none() => Vec::new(),
                 TransferStep::Recover | TransferStep::Activate => vec![new_node],
             };

@@ -45,6 +45,6 @@ pub use transfer::{
 };
 pub use volume::{
     BACKUP_ANNOTATION, BACKUP_TIME_ANNOTATION, CLAIM_DELETED_REASON, HOSTNAME_LABEL,
-    INITIAL_REVISION_ANNOTATION, LocalVolume, MAX_BACKUP_AGE, TEST_RESTORE_TIME_ANNOTATION,
-    TRANSFER_ANNOTATION, initial_revision, is_reclaimed, read_backup_time,
+    INITIAL_REVISION_ANNOTATION, LocalVolume, MAX_BACKUP_AGE, TRANSFER_ANNOTATION, initial_revision,
+    is_reclaimed, read_backup_time,
 };

@@ -85,9 +85,7 @@ impl VolumeSurvey {
         let history = directory.history();
         // A directory without a record is newer than the volume's last change of node.
         let epoch = history.epoch().max(volume.placement.epoch);
-        let is_comparable =
-            |data: &NodeData| data.stored.details.is_some() && directory.stored.details.is_some();
-        self.data_of(volume).filter(|data| is_comparable(data)).find(|data| {
+        self.data_of(volume).find(|data| {
             let other = data.history();
             other.epoch() >= epoch
                 && other.conflicts_with(&history)
@@ -160,13 +158,12 @@ pub fn new_recovery(
     let mut transfer = VolumeTransfer { id, kind, step: TransferStep::Recover, ..VolumeTransfer::default() };
     for (volume, data) in choices {
         let epochs = survey.data_of(volume).chain([*data]).map(|data| data.history().epoch());
-        let details = data.stored.details.as_ref();
         transfer.node.clone_from(&data.node);
-        transfer.cluster = details.map(|details| details.cluster.clone()).unwrap_or_default();
+        transfer.cluster.clone_from(&data.stored.details.cluster);
         transfer.volumes.push(TransferredVolume {
             name: volume.name.clone(),
             from: volume.placement.clone(),
-            history: details.map(|details| details.history.clone()),
+            history: Some(data.history()),
             copy_age: data.copy_age_seconds().map(|age| format_human_duration(age.cast_signed())),
             former_volume: (data.stored.original_volume() != volume.name).then(|| data.stored.volume.clone()),
             interrupted: volume
@@ -223,9 +220,10 @@ impl DueVolume {
         let Some((age, interval)) = data.copy_age_seconds().zip(self.volume.copy_interval) else {
             return Err(RecoveryError::NoRecentCopy(node));
         };
-        let (time_since_failure, margin) = match &data.stored.details {
-            Some(details) if details.has_exact_age => (self.not_ready_time, COPY_TIME_MARGIN),
-            _ => (self.silent_time, COPY_TIME_MARGIN + CONFIRMATION_RECORD_INTERVAL),
+        let (time_since_failure, margin) = if data.stored.details.has_exact_age {
+            (self.not_ready_time, COPY_TIME_MARGIN)
+        } else {
+            (self.silent_time, COPY_TIME_MARGIN + CONFIRMATION_RECORD_INTERVAL)
         };
         let age = Duration::from_secs(age).saturating_sub(time_since_failure);
         if age > interval * MAX_MISSED_INTERVALS + margin {
@@ -278,7 +276,7 @@ mod tests {
     use super::*;
     use crate::stored::DataDetails;
 
-    fn data(node: &str, kind: StoredVolumeKind, details: Option<DataDetails>) -> NodeData {
+    fn data(node: &str, kind: StoredVolumeKind, details: DataDetails) -> NodeData {
         let (volume, path, used_bytes, problem) = Default::default();
         NodeData {
             node: node.to_owned(),
@@ -289,7 +287,7 @@ mod tests {
     fn copy(age_seconds: u64, has_exact_age: bool) -> NodeData {
         let details =
             DataDetails { history: DataHistory::of_legacy_copy(0, 1), has_exact_age, ..Default::default() };
-        data("b", StoredVolumeKind::Copy { epoch: 0, age_seconds }, Some(details))
+        data("b", StoredVolumeKind::Copy { epoch: 0, age_seconds }, details)
     }
 
     #[test]
@@ -320,7 +318,7 @@ mod tests {
     fn user_chooses_after_an_earlier_version_has_undone_a_move() {
         let details =
             DataDetails { history: DataHistory::of_legacy_directory(500, 2), ..DataDetails::default() };
-        let abandoned = data("c", StoredVolumeKind::Directory { epoch: Some(500) }, Some(details));
+        let abandoned = data("c", StoredVolumeKind::Directory { epoch: Some(500) }, details);
         let survey = VolumeSurvey { data: vec![copy(3, true), abandoned], silent_nodes: Vec::new() };
         assert_eq!(survey.choose_newest(&LocalVolume::default(), ""), Err(RecoveryError::Diverged));
     }
@@ -329,23 +327,12 @@ mod tests {
     fn user_chooses_between_older_data_if_the_last_node_has_left_no_copy() {
         let details =
             DataDetails { history: DataHistory::of_legacy_directory(5, 2), ..DataDetails::default() };
-        let directory = data("c", StoredVolumeKind::Directory { epoch: Some(5) }, Some(details));
+        let directory = data("c", StoredVolumeKind::Directory { epoch: Some(5) }, details);
         let survey = VolumeSurvey { data: vec![copy(3, true), directory], silent_nodes: Vec::new() };
         let mut volume = LocalVolume::default();
         volume.placement.epoch = 5;
         assert_eq!(survey.choose_newest(&volume, "").unwrap().node, "c");
         volume.placement.epoch = 9;
         assert_eq!(survey.choose_newest(&volume, ""), Err(RecoveryError::Diverged));
-    }
-
-    #[test]
-    fn copy_on_a_node_of_an_earlier_version_is_recovered() {
-        let copy = |node, epoch| data(node, StoredVolumeKind::Copy { epoch, age_seconds: 1 }, None);
-        let survey = VolumeSurvey { data: vec![copy("b", 0), copy("c", 7)], silent_nodes: Vec::new() };
-        let mut volume = LocalVolume::default();
-        volume.placement.epoch = 7;
-        let choice = (&volume, survey.choose_newest(&volume, "").unwrap());
-        let transfer = new_recovery(String::new(), TransferKind::Recovery, &survey, &[choice]);
-        assert_eq!((transfer.node.as_str(), &transfer.volumes[0].history), ("c", &None));
     }
 }

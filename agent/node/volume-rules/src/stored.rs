@@ -15,7 +15,7 @@ use crate::history::DataHistory;
 pub const CONFIRMATION_RECORD_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Data of a volume on a node. `GET /volumes` returns all of it, with sizes if the query has `usage=true`, and with
-/// [`StoredVolumeKind::Gone`] if it has `history=true`. `GET /volumes/NAME/copy` returns a complete copy or `null`.
+/// [`StoredVolumeKind::Gone`] if it has `history=true`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredVolume {
@@ -25,9 +25,7 @@ pub struct StoredVolume {
     pub used_bytes: Option<u64>,
     /// Why the last copy was not made, or why no pod can use the directory.
     pub problem: Option<String>,
-    /// Earlier versions report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub details: Option<DataDetails>,
+    pub details: DataDetails,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,11 +64,11 @@ pub struct DataOrigin {
 
 impl StoredVolume {
     fn origin_field(&self, select: fn(&DataOrigin) -> &String) -> Option<&str> {
-        Some(select(&self.details.as_ref()?.origin).as_str()).filter(|text| !text.is_empty())
+        Some(select(&self.details.origin).as_str()).filter(|text| !text.is_empty())
     }
 
     pub fn deletion(&self) -> Option<&DeletionDetails> {
-        self.details.as_ref()?.deletion.as_deref()
+        self.details.deletion.as_deref()
     }
 
     /// Whether this is a volume's own directory, which may have been deleted.
@@ -125,7 +123,7 @@ impl StoredVolume {
     pub fn exportable_age_seconds(&self) -> Option<u64> {
         match self.kind {
             StoredVolumeKind::Copy { age_seconds, .. } => Some(age_seconds),
-            StoredVolumeKind::Replaced => self.details.as_ref()?.unchanged_seconds,
+            StoredVolumeKind::Replaced => self.details.unchanged_seconds,
             _ => None,
         }
     }
@@ -145,7 +143,7 @@ impl StoredVolume {
         let age = self
             .exportable_age_seconds()
             .map(|age| format!(", {} old", format_human_duration(age.cast_signed())));
-        let is_damaged = self.details.as_ref().is_some_and(|details| details.damaged_files > 0);
+        let is_damaged = self.details.damaged_files > 0;
         [Some(kind.to_owned()), node, age, is_damaged.then(|| ", damaged".to_owned())]
             .into_iter()
             .flatten()
@@ -178,16 +176,8 @@ pub struct NodeData {
 }
 
 impl NodeData {
-    /// A node of an earlier version reports only epochs, so its data counts as different from that of newer nodes.
     pub fn history(&self) -> DataHistory {
-        match (&self.stored.details, self.stored.kind) {
-            (Some(details), _) => details.history.clone(),
-            (None, StoredVolumeKind::Copy { epoch, .. }) => DataHistory::of_legacy_copy(epoch, epoch),
-            (None, StoredVolumeKind::Directory { epoch: Some(epoch) }) => {
-                DataHistory::of_legacy_directory(epoch, epoch)
-            }
-            (None, _) => DataHistory::default(),
-        }
+        self.stored.details.history.clone()
     }
 
     pub fn is_directory(&self) -> bool {
@@ -209,13 +199,12 @@ impl NodeData {
 
     /// Whether the data has not been used since the cluster was restored from a backup, so the API may not know it.
     pub fn is_from_before_restore(&self) -> bool {
-        self.stored.details.as_ref().is_some_and(|details| {
-            !details.history.cluster().is_empty() && details.history.cluster() != details.cluster
-        })
+        let details = &self.stored.details;
+        !details.history.cluster().is_empty() && details.history.cluster() != details.cluster
     }
 
     pub fn damaged_files(&self) -> u64 {
-        self.stored.details.as_ref().map_or(0, |details| details.damaged_files)
+        self.stored.details.damaged_files
     }
 }
 

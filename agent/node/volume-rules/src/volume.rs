@@ -27,8 +27,6 @@ pub(crate) const TRANSFER_WARNING_ANNOTATION: &str = "bramble.io/transfer-warnin
 pub const BACKUP_ANNOTATION: &str = "bramble.io/backup";
 /// When the newest automatic backup of a volume began, in RFC 3339.
 pub const BACKUP_TIME_ANNOTATION: &str = "bramble.io/backup-time";
-/// When a check has last restored the cluster's state and a sample of this volume's files, in RFC 3339.
-pub const TEST_RESTORE_TIME_ANNOTATION: &str = "bramble.io/test-restore-time";
 /// A nightly backup is overdue at this age.
 pub const MAX_BACKUP_AGE: Duration = Duration::from_secs(36 * 3600);
 pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";

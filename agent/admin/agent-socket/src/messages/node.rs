@@ -138,9 +138,9 @@ pub struct AgentInfo {
     pub is_last_node: bool,
     /// The first of `faults` that is not a warning.
     pub problem: Option<String>,
-    /// Why the node or its cluster does not work, or soon will not. Older agents do not send it.
+    /// Why the node or its cluster does not work, or soon will not.
     #[serde(default)]
-    pub faults: Option<Vec<NodeFault>>,
+    pub faults: Vec<NodeFault>,
     /// Seconds since this node's newest copy of the cluster's state was up to date.
     #[serde(default)]
     pub state_copy_age: Option<u64>,

@@ -11,7 +11,6 @@ use jiff::Timestamp;
 use local_volumes::{ConfinedDirectory, StoppedVolume, VolumeRestore};
 use serde::Deserialize;
 
-use super::lost_files::LostFiles;
 use super::process::{ResticSession, RunMode};
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::download::{RestoreScope, SpaceShortage, describe_memory_shortage};
@@ -93,13 +92,11 @@ impl VolumeDownload<'_> {
     }
 
     fn download_volume(&mut self, scope: &RestoreScope) -> Result<BackupLosses> {
-        if *scope != RestoreScope::IntactVolume
-            && let Some(result) = self.target.resume_import()?
-        {
+        if let Some(result) = self.target.resume_import()? {
             return Ok(serde_json::from_slice(&result)?);
         }
         let BackupSnapshot { id, claim, .. } = self.snapshot;
-        let present = self.target.find_present_files().filter(|_| *scope != RestoreScope::IntactVolume);
+        let present = self.target.find_present_files();
         let size = self.measure(claim, present.as_deref())?;
         self.target.discard_earlier_download()?;
         let shortage = self.make_room(&size, present.as_deref().filter(|_| !size.is_incomplete))?;
@@ -133,13 +130,6 @@ impl VolumeDownload<'_> {
             }
             (result, _) => result?,
         };
-        if *scope == RestoreScope::IntactVolume && !lost.is_empty() {
-            let detail = format!(
-                "{}; after an upgrade of all nodes, a restore brings back the other files",
-                LostFiles(lost)
-            );
-            return Err(FailureCause::Damaged.with_detail(detail).into());
-        }
         self.target.import_copy(&serde_json::to_vec(&lost)?)?;
         Ok(lost)
     }

@@ -10,11 +10,8 @@ use super::settings::BackupTarget;
 const BASE_MEMORY_BYTES: u64 = 48 << 20;
 const MEMORY_BYTES_PER_FILE: u64 = 400;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RestoreScope {
-    /// The request of an earlier version, which cannot tell the user about damaged files.
-    #[default]
-    IntactVolume,
     Volume,
     /// The files that differ from the backup are erased if there is no room to keep them.
     OverwrittenVolume,
@@ -25,19 +22,8 @@ pub(crate) enum RestoreScope {
 pub(crate) struct DownloadRequest {
     pub snapshot: BackupSnapshot,
     pub volume: String,
-    /// An earlier leader does not pass on the node and the scope.
-    #[serde(default)]
     pub node: String,
-    #[serde(default)]
     pub scope: RestoreScope,
-}
-
-impl DownloadRequest {
-    /// Earlier versions ignore the scope and download the whole volume. Where that is wrong, the request has a name that
-    /// they refuse.
-    pub(crate) fn suits_earlier_versions(&self) -> bool {
-        matches!(self.scope, RestoreScope::IntactVolume | RestoreScope::Volume)
-    }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -65,8 +65,8 @@ impl BackupService {
                 record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
                 json!(self.write_record(&record).await?)
             }
-            Download(request) | LeaderRequest::ScopedDownload(request) => {
-                json!(self.download_on_node(request, progress).await?)
+            Download(request) => {
+                json!(self.download_on_node(*request, progress).await?)
             }
         })
     }
@@ -225,7 +225,6 @@ impl BackupService {
         let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
         for volume in api.list(&ListParams::default()).await? {
             self.change_backup_time(&volume.name_any(), |_| None).await?;
-            self.set_test_restore_time(&volume.name_any(), None).await?;
         }
         self.write_record(&BackupRecord::new(Timestamp::now())).await
     }

@@ -35,12 +35,16 @@ type NodeConnection = BufReader<Box<dyn PeerStream>>;
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderRequest {
     Command(AutoBackupRequest),
-    ContinueAfterRestore { key: RecoveryKey, state_saved_at: i64 },
+    ContinueAfterRestore {
+        key: RecoveryKey,
+        state_saved_at: i64,
+    },
     ListForRestore,
     TargetForRestore,
     NoteDamage,
-    Download(DownloadRequest),
-    ScopedDownload(DownloadRequest),
+    /// An agent of 25db34d3 also uses the alias.
+    #[serde(alias = "ScopedDownload")]
+    Download(Box<DownloadRequest>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,8 +55,9 @@ pub(super) enum NodeRequest {
         target: BackupTarget,
         volume: String,
     },
+    /// An agent of 25db34d3 also uses the alias.
+    #[serde(alias = "ScopedDownload")]
     DownloadVolume(NodeDownload),
-    ScopedDownload(NodeDownload),
     NodeData(NodeDataRequest),
     /// The reply proves that the node's locks are stale.
     WaitForRestic,
@@ -190,7 +195,7 @@ impl BackupService {
                     self.run_restic(&target, move |restic| restic.save_volume(&origin, &volume)).await?;
                     Value::Null
                 }
-                NodeRequest::DownloadVolume(download) | NodeRequest::ScopedDownload(download) => {
+                NodeRequest::DownloadVolume(download) => {
                     json!(self.download_here(download, progress).await?)
                 }
                 NodeRequest::NodeData(request) => self.execute_for_node_data(request).await?,

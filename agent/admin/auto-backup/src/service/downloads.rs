@@ -30,12 +30,7 @@ impl BackupService {
         request: DownloadRequest,
         progress: &ProgressReporter,
     ) -> Result<(String, BackupLosses)> {
-        let wrap = if request.suits_earlier_versions() {
-            LeaderRequest::Download
-        } else {
-            LeaderRequest::ScopedDownload
-        };
-        Ok(match self.ask_leader(wrap(request), progress).await? {
+        Ok(match self.ask_leader(LeaderRequest::Download(Box::new(request)), progress).await? {
             DownloadReply::Intact(name) => (name, BackupLosses::default()),
             DownloadReply::Damaged(name, lost) => (name, lost),
         })
@@ -50,12 +45,9 @@ impl BackupService {
             (self.read_settings()?.target, Timestamp::from_second(request.snapshot.time).ok());
         let (node, volume) = (request.node.clone(), request.volume.clone());
         let is_whole_volume = !matches!(request.scope, RestoreScope::Path(_));
-        let wrap = if request.suits_earlier_versions() {
-            NodeRequest::DownloadVolume
-        } else {
-            NodeRequest::ScopedDownload
-        };
-        let reply = self.ask_node(&node, wrap(NodeDownload { target, request }), progress).await;
+        let reply = self
+            .ask_node(&node, NodeRequest::DownloadVolume(NodeDownload { target, request }), progress)
+            .await;
         match &reply {
             // A restored state is older than the backups of its volumes.
             Ok(DownloadReply::Intact(_)) if is_whole_volume => {

@@ -4,13 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_socket::{BackupSnapshot, HistoryRelation, ProgressReporter};
-use api_client::ResourceApi;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::PersistentVolume;
-use kube_core::ResourceExt;
-use kube_core::params::Patch;
-use serde_json::json;
-use volume_rules::{INITIAL_REVISION_ANNOTATION, TEST_RESTORE_TIME_ANNOTATION, initial_revision};
 
 use super::BackupService;
 use crate::error::{AutoBackupError, Result, io_error};
@@ -81,18 +75,6 @@ impl BackupService {
         if let Err(error) = self.write_record(&record).await {
             tracing::warn!(error = sys::format_error_chain(&error), "cannot record damage of backups");
         }
-    }
-
-    /// The status page shows the newest of these times.
-    pub(super) async fn set_test_restore_time(&self, name: &str, time: Option<Timestamp>) -> Result<()> {
-        let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
-        let Some(volume) = api.get_opt(name).await? else { return Ok(()) };
-        if time.is_some() || volume.annotations().contains_key(TEST_RESTORE_TIME_ANNOTATION) {
-            let annotations = json!({TEST_RESTORE_TIME_ANNOTATION: time.map(|time| format!("{time:.0}")),
-                INITIAL_REVISION_ANNOTATION: initial_revision(&volume).to_string()});
-            api.patch(name, &Patch::Merge(json!({"metadata": {"annotations": annotations}}))).await?;
-        }
-        Ok(())
     }
 }
 
@@ -220,11 +202,7 @@ impl MaintainedRepository for MaintenanceRun<'_> {
             let id = snapshot.id.clone();
             self.run_restic(move |restic| restic.restore_sample(&id)).await?;
         }
-        let now = Some(Timestamp::now());
-        for snapshot in volumes {
-            self.service.set_test_restore_time(&snapshot.volume, now).await?;
-        }
-        Ok(now)
+        Ok(Some(Timestamp::now()))
     }
 
     async fn prune(&mut self) -> Result<()> {

@@ -308,9 +308,6 @@ impl ClusterWatcher {
             };
             if error.as_ref().is_some_and(|error| is_expected_refusal(R::AVAILABILITY, error)) {
                 self.0.cluster_cache.send_modify(|cache| {
-                    if R::AVAILABILITY == KindAvailability::MayBeForbidden {
-                        return R::cached_rows(cache).mark_forbidden();
-                    }
                     R::cached_rows(cache).apply_event(ObjectEvent::Init);
                     R::cached_rows(cache).apply_event(ObjectEvent::InitDone);
                 });
@@ -382,10 +379,7 @@ impl ClusterWatcher {
 
 fn is_expected_refusal(availability: KindAvailability, error: &ListWatchError) -> bool {
     let ListWatchError::InitialListFailed(error) = error else { return false };
-    matches!(
-        (availability, error.status_code()),
-        (KindAvailability::MayBeMissing, Some(404)) | (KindAvailability::MayBeForbidden, Some(403))
-    )
+    availability == KindAvailability::MayBeMissing && error.status_code() == Some(404)
 }
 
 /// Describes an error in one sentence for the page. Details such as internal addresses are left out.

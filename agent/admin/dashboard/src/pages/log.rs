@@ -29,7 +29,7 @@ pub(crate) async fn read_log(client: &TokenClient, token: Option<&str>, path: &s
         }
         // An agent answers without a text at paths that it does not know.
         Err(TokenError::Refused(message)) if message.trim().is_empty() => {
-            unavailable("The node does not serve this log. Its agent may have an earlier version.")
+            unavailable("The node does not serve this log.")
         }
         Err(TokenError::Forbidden(message) | TokenError::Refused(message)) => unavailable(&message),
     }

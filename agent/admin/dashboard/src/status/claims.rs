@@ -67,11 +67,7 @@ impl CopiedData {
         let in_state = |state: CopyState| claims.iter().filter(move |claim| claim.copy_state == state);
         let used: Option<u64> = claims.iter().try_fold(0, add_used_bytes);
         let sizes = in_state(CopyState::Copied).try_fold(0, add_used_bytes).zip(used);
-        // A leader of an earlier version records test restores only on the volumes.
-        let volume_times = cache.volumes.rows().filter_map(|volume| volume.test_restore_time);
-        let test_restore_time = restore_proved_at
-            .and_then(|seconds| Timestamp::from_second(seconds).ok())
-            .or_else(|| volume_times.max());
+        let test_restore_time = restore_proved_at.and_then(|seconds| Timestamp::from_second(seconds).ok());
         Self {
             test_restore_age_seconds: test_restore_time
                 .map(|time| Timestamp::now().duration_since(time).as_secs().max(0)),
@@ -208,10 +204,8 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     });
     let newest_copy = find_newest_copy(stored_data.iter().map(|(node, stored)| (*node, stored.kind)));
     let copy_node = volume.map(|volume| volume.copy_node_name.as_str()).filter(|name| !name.is_empty());
-    let mut details = stored_data
-        .iter()
-        .filter(|(node, _)| Some(*node) == copy_node)
-        .flat_map(|(_, stored)| &stored.details);
+    let mut details =
+        stored_data.iter().filter(|(node, _)| Some(*node) == copy_node).map(|(_, stored)| &stored.details);
     let damage = details.any(|details| details.damaged_files > 0).then_some("the copy has damaged files");
     let problem = directory.and_then(|stored| stored.problem.as_deref()).or(damage);
     let has_report = |node: &str| machines.usage_reports().any(|(name, _)| name == node);

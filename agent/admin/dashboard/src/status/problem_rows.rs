@@ -79,7 +79,7 @@ fn to_remembered_problem(listed: &ListedProblem) -> ClusterProblem {
         key: listed.key.clone(),
         severity: listed.severity,
         headline: sanitize_name(&listed.headline),
-        diagnosis: Diagnosis::new(&listed.explanation, listed.remedy.or_text(&listed.next_step)),
+        diagnosis: Diagnosis::new(&listed.explanation, listed.remedy.clone()),
         reporting_nodes: listed.reporting_nodes.iter().cloned().collect(),
         objects: cause.iter().cloned().map(Into::into).collect(),
         affected: listed.affected_objects.iter().map(to_key).chain(cause).collect(),

@@ -3,7 +3,6 @@
 
 use std::net::IpAddr;
 
-use axum::Extension;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -11,9 +10,9 @@ use http::uri::Authority;
 use http::{StatusCode, header};
 use problems::rows::matches_host_pattern;
 
+use crate::ConfiguredHostNames;
 use crate::pages::handler::{HandlerState, UserToken};
 use crate::web::sign_in::RequiredPermission;
-use crate::ConfiguredHostNames;
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.
 const LOCAL_DOMAINS: [&str; 10] = [

@@ -26,8 +26,6 @@ pub const WATCH_COUNT: usize = 13;
 
 /// The resources that are missing without the definitions of the Gateway API.
 const GATEWAY_RESOURCES: [&str; 2] = ["gateways", "httproutes"];
-/// The resources that earlier versions do not let nodes list.
-const NEW_RESOURCES: [&str; 5] = ["statefulsets", "daemonsets", "jobs", "cronjobs", "persistentvolumeclaims"];
 
 #[derive(Default)]
 pub struct FakeMachineState {
@@ -41,7 +39,7 @@ pub struct FakeMachineState {
     /// While set, `pi-100` has enough power and `pi-101` answers.
     pub are_machines_healthy: bool,
     /// All machines report them.
-    pub faulty_disks: Option<Vec<MountedDisk>>,
+    pub faulty_disks: Vec<MountedDisk>,
     pub ledger: LedgerReport,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
@@ -109,10 +107,6 @@ impl FakeApi {
         if is_down {
             self.server.end_watches();
         }
-    }
-
-    pub fn set_leader_old(&self, is_old: bool) {
-        self.refuse_resources(&NEW_RESOURCES, is_old.then_some(403));
     }
 
     pub async fn wait_for_open_watches(&self, count: usize) {

@@ -37,7 +37,7 @@ fn dashboard_with_secrets() -> TestDashboard {
     node["status"]["conditions"][0]["message"] = json!("SECRET-node");
     dashboard.api.put_object("nodes", node);
     dashboard.put_local_volume("db", "pi-100");
-    let stored = json!({"volume": "pvc-db", "path": "/v", "kind": {"Directory": {"epoch": 1}}, "problem": "SECRET-copy"});
+    let stored = json!({"volume": "pvc-db", "path": "/v", "kind": {"Directory": {"epoch": 1}}, "problem": "SECRET-copy", "details": {}});
     dashboard.put_usage_report("pi-102", json!({"storedVolumes": [stored]}));
     let faults = [("Ingress", "SECRET-ingress"), ("Certificate", "SECRET-custom")].map(|(kind, detail)| {
         ObjectFault::new(ProblemKind::SiteRefused, kind, "default", &kind.to_lowercase())

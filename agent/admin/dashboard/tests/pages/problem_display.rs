@@ -81,7 +81,7 @@ async fn steps_have_their_commands_on_the_page_and_in_the_api() {
 async fn api_names_a_faulty_disk() {
     let dashboard = test_dashboard();
     let disk = MountedDisk { device: "sda1".into(), errors: 3, ..MountedDisk::default() };
-    dashboard.api.machines.send_modify(|state| state.faulty_disks = Some(vec![disk]));
+    dashboard.api.machines.send_modify(|state| state.faulty_disks = vec![disk]);
     assert_contains(&dashboard.get_text("/api/status").await, &[r#""device":"sda1""#]);
 }
 

@@ -127,21 +127,6 @@ async fn ingress_needs_attention_if_its_service_or_port_is_missing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn kinds_that_an_old_leader_refuses_are_judged_after_its_upgrade() {
-    let dashboard = test_dashboard();
-    dashboard.api.set_leader_old(true);
-    let status = json!({"conditions": [{"type": "Failed", "status": "True"}]});
-    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}, "status": status}));
-    dashboard.put_owned_pod("a-1", "Failed", "Job", "a");
-    assert_eq!(list_problems(&dashboard).await, [""; 0]);
-    assert!(!dashboard.get_text("/").await.contains("class=\"banner\""));
-    let _viewer = dashboard.open_event_stream().await;
-    dashboard.api.set_leader_old(false);
-    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
-    assert_eq!(list_problems(&dashboard).await, ["a: The program ended with exit code 1."]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn pod_in_a_crash_loop_does_not_count_as_running() {
     let dashboard = test_dashboard();
     dashboard.put_owned_pod("a", "CrashLoopBackOff", "StatefulSet", "db");

@@ -86,30 +86,24 @@ async fn nodes_have_requested_memory_and_devices() {
 
 #[tokio::test(start_paused = true)]
 async fn claims_have_their_node_usage_and_copy() {
-    for is_leader_old in [false, true] {
-        let dashboard = test_dashboard();
-        dashboard.api.set_leader_old(is_leader_old);
-        for (claim, copy_node) in [("db", "pi-100"), ("new", "pi-100"), ("silent", "pi-101")] {
-            dashboard.put_local_volume(claim, copy_node);
-        }
-        dashboard.put("persistentvolumeclaims", "waiting", json!({}));
-        let stored = |kind: Value, used: u64| json!({"volume": "pvc-db", "path": "/v", "kind": kind, "usedBytes": used});
-        let directory = json!({"Directory": {"epoch": 1}});
-        let copy = stored(json!({"Copy": {"epoch": 1, "age_seconds": 240}}), 1);
-        dashboard.put_usage_report("pi-100", json!({"storedVolumes": [stored(directory.clone(), 7), copy]}));
-        let mounted = json!({"namespace": "default", "name": "new", "usedBytes": 2048});
-        let report = json!({"storedVolumes": [stored(directory, 412 << 20)], "mountedClaims": [mounted]});
-        dashboard.put_usage_report("pi-102", report);
-        let page = dashboard.get_text("/").await;
-        assert_contains(&page, &[">412 MiB<", ">2 KiB<", ">unknown<", ">2.0 GiB<", "pi-100, 4m old"]);
-        assert_contains(&page, &["pi-100, none yet", "pi-101, age unknown"]);
-        assert_contains(
-            &page,
-            &["bad\">\n<dt>Volumes with a copy</dt><dd>1<span> / 3</span> <small>1 unknown"],
-        );
-        assert_eq!(page.contains("waiting"), !is_leader_old);
-        assert_eq!(dashboard.status_items("claims").await[0]["nodeName"], "pi-102");
+    let dashboard = test_dashboard();
+    for (claim, copy_node) in [("db", "pi-100"), ("new", "pi-100"), ("silent", "pi-101")] {
+        dashboard.put_local_volume(claim, copy_node);
     }
+    dashboard.put("persistentvolumeclaims", "waiting", json!({}));
+    let stored = |kind: Value, used: u64| json!({"volume": "pvc-db", "path": "/v", "kind": kind, "details": {}, "usedBytes": used});
+    let directory = json!({"Directory": {"epoch": 1}});
+    let copy = stored(json!({"Copy": {"epoch": 1, "age_seconds": 240}}), 1);
+    dashboard.put_usage_report("pi-100", json!({"storedVolumes": [stored(directory.clone(), 7), copy]}));
+    let mounted = json!({"namespace": "default", "name": "new", "usedBytes": 2048});
+    let report = json!({"storedVolumes": [stored(directory, 412 << 20)], "mountedClaims": [mounted]});
+    dashboard.put_usage_report("pi-102", report);
+    let page = dashboard.get_text("/").await;
+    assert_contains(&page, &[">412 MiB<", ">2 KiB<", ">unknown<", ">2.0 GiB<", "pi-100, 4m old"]);
+    assert_contains(&page, &["pi-100, none yet", "pi-101, age unknown"]);
+    assert_contains(&page, &["bad\">\n<dt>Volumes with a copy</dt><dd>1<span> / 3</span> <small>1 unknown"]);
+    assert!(page.contains("waiting"));
+    assert_eq!(dashboard.status_items("claims").await[0]["nodeName"], "pi-102");
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,7 +170,7 @@ async fn two_weeks_come_only_from_the_service_of_the_addon() {
 async fn tile_is_green_only_while_all_copies_are_known_to_work() {
     let dashboard = test_dashboard();
     dashboard.put_local_volume("db", "pi-100");
-    let report = |kind: Value, problem: Option<&str>| json!({"storedVolumes": [{"volume": "pvc-db", "path": "/v", "kind": kind, "usedBytes": 2048, "problem": problem}]});
+    let report = |kind: Value, problem: Option<&str>| json!({"storedVolumes": [{"volume": "pvc-db", "path": "/v", "kind": kind, "details": {}, "usedBytes": 2048, "problem": problem}]});
     let directory = json!({"Directory": {"epoch": 1}});
     let tile = |style: &str, copied: u8| format!("{style}\">\n<dt>Volumes with a copy</dt><dd>{copied}<");
     let mut stream = dashboard.open_event_stream().await;

@@ -222,7 +222,7 @@ pub(crate) async fn run_restore(
     }
     let info = request_agent_info(socket).await?;
     if !args.only_volumes
-        && let Some(fault) = info.all_faults().iter().find(|fault| fault.name == "leader")
+        && let Some(fault) = info.faults.iter().find(|fault| fault.name == "leader")
     {
         bail!("this node is in a cluster already, but {fault}");
     }

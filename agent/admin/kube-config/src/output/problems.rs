@@ -39,10 +39,6 @@ pub(crate) fn format_problem_list(list: &ProblemList) -> String {
 }
 
 fn format_headline(problem: &ListedProblem) -> String {
-    // An older agent sends neither a headline nor a severity.
-    if problem.headline.is_empty() {
-        return format!("* {}", problem.id);
-    }
     let tense = if problem.is_unconfirmed { "was " } else { "" };
     let since = problem.since.map(|time| format!(" (since {})", format_local_time(time)));
     format!("* [{tense}{}] {}{}", problem.severity, problem.headline, since.unwrap_or_default())
@@ -54,7 +50,7 @@ pub(crate) fn format_problem(problem: &ListedProblem) -> String {
     if !problem.objects.is_empty() {
         lines.push(format!("Affects {}.", problem.objects.join(", ")));
     }
-    let remedy = problem.remedy.or_text(&problem.next_step);
+    let remedy = &problem.remedy;
     let attempts = Vec::from_iter(remedy.steps.chunk_by(|_, next| next.is_continuation));
     if attempts.len() > 1 {
         lines.push("Follow these steps until the problem ends:".to_owned());
@@ -95,7 +91,6 @@ mod tests {
             id: "File/a b/Invalid".into(),
             headline: "web fails".into(),
             explanation: "web fails. It has ended.".into(),
-            next_step: "Repair it.".into(),
             severity,
             is_muted,
             remedy,
@@ -138,7 +133,7 @@ mod tests {
             (ProblemSeverity::Advice, false, "* [advice] web fails\n  It has ended.\n  Repair it."),
             (ProblemSeverity::Down, true, "Muted: 1\n* [down] web fails\n  To unmute: kube-config unmute "),
         ] {
-            let text = format_problem_list(&list_of(severity, is_muted, Remedy::new()));
+            let text = format_problem_list(&list_of(severity, is_muted, Remedy::new().advise("Repair it")));
             assert!(text.starts_with(&format!("Needs attention: nothing\n\n{expected}")), "{text}");
         }
     }

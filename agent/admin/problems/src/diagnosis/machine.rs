@@ -159,7 +159,7 @@ fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     const REPLACE_STORAGE: &str =
         "Move the volumes of this node, and replace its storage: see \"Recover from a loss\" in the manual.";
     let mut conditions: Vec<_> =
-        storage.list_faulty_disks().iter().take(MAX_LIST_ITEMS).map(faulty_disk_condition).collect();
+        storage.faulty_disks.iter().take(MAX_LIST_ITEMS).map(faulty_disk_condition).collect();
     if storage.is_worn_out() {
         conditions.push(MachineCondition::problem(
             ProblemKind::EmmcWear,
@@ -236,12 +236,22 @@ mod tests {
                 true,
             ),
             (
-                storage(StorageHealth { file_system_errors: Some(1), ..StorageHealth::default() }),
+                storage(StorageHealth {
+                    faulty_disks: vec![MountedDisk { errors: 1, ..MountedDisk::default() }],
+                    ..StorageHealth::default()
+                }),
                 "1 disk error",
                 true,
             ),
             (
-                storage(StorageHealth { is_read_only: Some(true), ..StorageHealth::default() }),
+                storage(StorageHealth {
+                    faulty_disks: vec![MountedDisk {
+                        is_read_only: true,
+                        has_data_directory: true,
+                        ..MountedDisk::default()
+                    }],
+                    ..StorageHealth::default()
+                }),
                 "disk is read-only",
                 true,
             ),

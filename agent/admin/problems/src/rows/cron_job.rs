@@ -4,7 +4,7 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::CronJob;
 use resources::cron::{CronSchedule, find_time_zone, schedule_start};
 
-use super::{KindAvailability, TableRow};
+use super::TableRow;
 use crate::object_key::ObjectKey;
 use crate::text::{ObjectTime, sanitize_name, sanitize_optional_name};
 
@@ -32,7 +32,6 @@ impl CronJobRow {
 
 impl TableRow for CronJobRow {
     type Object = CronJob;
-    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
 
     fn new(cron_job: &CronJob) -> Self {
         let (spec, status) = (&cron_job.spec, cron_job.status.clone().unwrap_or_default());

@@ -3,9 +3,9 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
-use volume_rules::{LocalVolume, TEST_RESTORE_TIME_ANNOTATION, read_backup_time};
+use volume_rules::{LocalVolume, read_backup_time};
 
-use super::{KindAvailability, TableRow};
+use super::TableRow;
 use crate::object_key::ObjectKey;
 use crate::text::sanitize_optional_name;
 
@@ -22,7 +22,6 @@ pub struct VolumeRow {
     pub copy_node_name: String,
     pub has_failed_transfer: bool,
     backup_time: Option<Timestamp>,
-    pub test_restore_time: Option<Timestamp>,
 }
 
 impl VolumeRow {
@@ -59,11 +58,6 @@ impl TableRow for VolumeRow {
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
             has_failed_transfer: local.as_ref().is_some_and(|local| local.transfer_error.is_some()),
             backup_time: read_backup_time(volume),
-            test_restore_time: volume
-                .metadata
-                .annotations
-                .as_ref()
-                .and_then(|annotations| annotations.get(TEST_RESTORE_TIME_ANNOTATION)?.parse().ok()),
         }
     }
 }
@@ -81,7 +75,6 @@ pub struct ClaimRow {
 
 impl TableRow for ClaimRow {
     type Object = PersistentVolumeClaim;
-    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
 
     fn new(claim: &PersistentVolumeClaim) -> Self {
         let status = claim.status.as_ref();

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 
-use super::{KindAvailability, TableRow};
+use super::TableRow;
 use crate::object_key::ObjectKey;
 use crate::text::{ObjectTime, sanitize_message, sanitize_name, sanitize_optional_name};
 
@@ -129,7 +129,6 @@ pub struct StatefulSetRow(pub ReplicatedWorkload);
 
 impl TableRow for StatefulSetRow {
     type Object = StatefulSet;
-    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
 
     fn new(object: &StatefulSet) -> Self {
         let (spec, ready) = (object.spec.as_ref(), object.status.as_ref().and_then(|s| s.ready_replicas));
@@ -155,7 +154,6 @@ pub struct DaemonSetRow(pub ReplicatedWorkload);
 
 impl TableRow for DaemonSetRow {
     type Object = DaemonSet;
-    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
 
     fn new(object: &DaemonSet) -> Self {
         let status = object.status.as_ref();
@@ -213,7 +211,6 @@ pub enum JobState {
 
 impl TableRow for JobRow {
     type Object = Job;
-    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
 
     fn new(job: &Job) -> Self {
         let (spec, status) = (job.spec.as_ref(), job.status.as_ref());

@@ -120,18 +120,13 @@ pub(super) fn add_reported_problem(
         .with_detail(&fault.detail);
     let cause =
         problems.add_problem_with_key(id, key, Diagnosis { is_expiring: fault.is_expiring, ..diagnosis });
-    problems.set_update_impact(cause, update_impact_of(fault));
+    let impact = match fault.update_impact {
+        UpdateImpact::Unknown => UpdateImpact::BlocksIfNew,
+        impact => impact,
+    };
+    problems.set_update_impact(cause, impact);
     problems.add_reporting_node(cause, node_name);
     cause
-}
-
-/// Older agents do not report the impact. Their faults of nodes and claims concern certificates, copies and backups.
-fn update_impact_of(fault: &ObjectFault) -> UpdateImpact {
-    match (fault.update_impact, fault.kind.as_str()) {
-        (UpdateImpact::Unknown, "Node" | "PersistentVolumeClaim") => UpdateImpact::Blocks,
-        (UpdateImpact::Unknown, _) => UpdateImpact::BlocksIfNew,
-        (impact, _) => impact,
-    }
 }
 
 /// A node without its storage keys cannot read the settings, which the owner must not be told to replace.
@@ -169,17 +164,4 @@ fn find_node_cause(
     let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;
     let nodes = [&volume.node_name, &volume.copy_node_name].into_iter();
     nodes.filter(|name| cache.is_node_down(name)).find_map(|name| problems.cause_of(&ObjectKey::node(name)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_copy_of_an_older_agent_blocks_updates() {
-        let impact = |json| update_impact_of(&serde_json::from_str(json).unwrap());
-        assert_eq!(impact(r#"{"kind": "PersistentVolumeClaim"}"#), UpdateImpact::Blocks);
-        assert_eq!(impact(r#"{"kind": "Ingress"}"#), UpdateImpact::BlocksIfNew);
-        assert_eq!(impact(r#"{"kind": "Node", "updateImpact": "harmless"}"#), UpdateImpact::Harmless);
-    }
 }

@@ -53,7 +53,7 @@ fn accepts_pods(node: &NodeRow) -> bool {
 
 fn diagnose_failed_disk(machine: &MachineSummary, sources: &ProblemSources<'_>) -> Diagnosis {
     let name = &machine.name;
-    let disk = machine.report.storage.list_faulty_disks().into_iter().find(|disk| disk.has_data_directory);
+    let disk = machine.report.storage.faulty_disks.iter().find(|disk| disk.has_data_directory).cloned();
     let headline = format!("{name} cannot write to its {}", disk.clone().unwrap_or_default());
     let explanation = match machine.find_fault(ProblemKind::ReadOnlyDisk) {
         Some(fault) => diagnose_fault(fault).explanation,

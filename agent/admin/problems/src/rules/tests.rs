@@ -118,8 +118,14 @@ impl ClusterFixture {
 
     fn report_stored_volume(&mut self, node_name: &str, kind: StoredVolumeKind) {
         let (volume, used_bytes) = ("pvc-1".to_owned(), Some(900 << 20));
-        let stored =
-            StoredVolume { volume, path: "/v".into(), kind, used_bytes, problem: None, details: None };
+        let stored = StoredVolume {
+            volume,
+            path: "/v".into(),
+            kind,
+            used_bytes,
+            problem: None,
+            details: Default::default(),
+        };
         let report = NodeUsageReport { stored_volumes: vec![stored], ..NodeUsageReport::default() };
         self.machines.set_usage_report(node_name, Some(report));
     }

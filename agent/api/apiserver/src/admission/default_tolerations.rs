@@ -20,10 +20,6 @@ pub(super) struct DefaultTolerationSeconds;
 impl AdmissionPlugin for DefaultTolerationSeconds {
     fn mutate(&self, _: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
         let Some(pod) = request.created_object("", "pods") else { return Ok(()) };
-        // The next apply of a pod's own manifest replaces the list. A leader of an earlier release would refuse that apply.
-        if !array_at(pod, TOLERATIONS).is_empty() && array_at(pod, "/metadata/ownerReferences").is_empty() {
-            return Ok(());
-        }
         for key in [NOT_READY_TAINT, UNREACHABLE_TAINT] {
             let covers_taint = |toleration: &Value| {
                 ["", key].contains(&str_at(toleration, "/key"))

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 
 use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
-use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, object_name, str_at};
+use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
@@ -184,6 +184,8 @@ fn check_bounds(item: &Value, requests: &ResourceList, limits: &ResourceList) ->
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn limit_range(item: Value) -> Value {
@@ -272,19 +274,6 @@ mod tests {
         assert_eq!(
             limit_range_violations(&claim_limit_range, &claim, false),
             ["maximum storage usage per PersistentVolumeClaim is 5Gi, but request is 10Gi"]
-        );
-    }
-
-    #[test]
-    fn only_the_violated_bounds_are_named() {
-        let bounds =
-            json!({"type": "Container", "max": {"cpu": "1", "example.org/stick": "1"}, "min": {"cpu": "1m"}});
-        let pod = pod_with_resources(&[json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1"}})]);
-        let result = find_violated_bounds(&limit_range(bounds), std::slice::from_ref(&pod)).unwrap();
-        assert_eq!(Vec::from_iter(result.violations.keys()), ["/spec/limits/0/max/example.org~1stick"]);
-        assert_eq!(
-            find_violated_bounds(&limit_range(json!({"type": "Pod", "max": {"cpu": "1"}})), &[pod]),
-            None
         );
     }
 

@@ -19,15 +19,14 @@ async fn webhook_appends_to_the_tolerations_of_any_pod() {
     let patch = json!([{"op": "add", "path": "/spec/tolerations/-", "value": {"key": "added"}}]);
     let webhook = FakeWebhook::new(move |_| patch_response(patch.clone())).await;
     server.create_mutating_webhook(webhook.webhook_configuration("append", &["pods"])).await;
-    let owners = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "a", "uid": "a"}]);
-    for (tolerations, owners, expected_keys) in [
-        (Value::Null, &Value::Null, &[NOT_READY_TAINT, UNREACHABLE_TAINT, "added"][..]),
-        (json!([{"key": "own"}]), &Value::Null, &["own", "added"]),
-        (json!([{"key": UNREACHABLE_TAINT}]), &owners, &[UNREACHABLE_TAINT, NOT_READY_TAINT, "added"]),
-        (json!([{"operator": "Exists"}]), &owners, &["", "added"]),
+    for (tolerations, expected_keys) in [
+        (Value::Null, &[NOT_READY_TAINT, UNREACHABLE_TAINT, "added"][..]),
+        (json!([{"key": "own"}]), &["own", NOT_READY_TAINT, UNREACHABLE_TAINT, "added"]),
+        (json!([{"key": UNREACHABLE_TAINT}]), &[UNREACHABLE_TAINT, NOT_READY_TAINT, "added"]),
+        (json!([{"operator": "Exists"}]), &["", "added"]),
     ] {
         let mut pod = pod_manifest("web");
-        (pod["spec"]["tolerations"], pod["metadata"]["ownerReferences"]) = (tolerations, owners.clone());
+        pod["spec"]["tolerations"] = tolerations;
         let pod = server.create_object(&format!("{PODS_PATH}?dryRun=All"), pod).await;
         assert_eq!(toleration_keys(&pod), expected_keys);
     }

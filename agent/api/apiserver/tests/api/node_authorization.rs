@@ -128,10 +128,8 @@ async fn node_reads_secrets_of_ingresses() {
 #[tokio::test]
 async fn node_reads_secrets_of_the_middlewares_of_its_ingresses() {
     let server = TestApiServer::new().await;
-    let (addon, client) = (
-        ::manifests::Addon::find("traefik-middlewares").unwrap(),
-        server.api.in_process_client(User::admin()),
-    );
+    let (addon, client) =
+        (::manifests::Addon::find("traefik").unwrap(), server.api.in_process_client(User::admin()));
     addon.enable(&client, ::manifests::AddonSettings { status_port: 8080 }).await.unwrap();
     let members = json!([{"name": "chain"}, {"name": "users", "namespace": "kube-system"}]);
     for (group, namespace, name, spec) in [

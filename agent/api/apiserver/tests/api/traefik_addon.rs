@@ -91,8 +91,7 @@ async fn definitions_of_the_addon_stay_while_traefik_is_installed() {
 #[tokio::test]
 async fn former_addon_is_updated_with_its_middlewares() {
     let server = TestApiServer::new().await;
-    let (addon, client) =
-        (Addon::find("traefik-middlewares").unwrap(), server.api.in_process_client(User::admin()));
+    let (addon, client) = (Addon::find("traefik").unwrap(), server.api.in_process_client(User::admin()));
     enable_former_addon(&client).await;
     create_middleware(&server).await;
     assert_eq!(install_chart(&client).await.unwrap_err().status_code(), Some(409));
@@ -102,7 +101,6 @@ async fn former_addon_is_updated_with_its_middlewares() {
         .get("ingressroutes.traefik.io")
         .await
         .unwrap();
-    // An older leader would delete the new kinds if they were in the inventory that it knows.
     server
         .get("/api/v1/namespaces/kube-system/configmaps/bramble-addon-traefik-middlewares")
         .await

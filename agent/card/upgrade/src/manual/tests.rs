@@ -127,7 +127,7 @@ fn failed_upgrade_gets_a_new_attempt() {
         boot: "x".to_owned(),
         slot: "a".to_owned(),
         progress,
-        rolled_back: None,
+        rolled_back: false,
     };
     let failure = || UpgradeProgress::Failed("no space".to_owned());
     assert_eq!(current_attempt_id("2-ab", &[]), "2-ab#1");

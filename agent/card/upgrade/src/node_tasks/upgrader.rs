@@ -122,10 +122,8 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
         let status_with = |progress| {
             new_status(&request, boot_state.boot_id.clone(), boot_state.running_slot.to_string(), progress)
         };
-        let rollback_status = |reason| UpgradeStatus {
-            rolled_back: Some(true),
-            ..status_with(UpgradeProgress::Failed(reason))
-        };
+        let rollback_status =
+            |reason| UpgradeStatus { rolled_back: true, ..status_with(UpgradeProgress::Failed(reason)) };
         match decide_upgrade_action(&request, status.as_ref(), &boot_state) {
             UpgradeAction::Nothing => {
                 if let Some((FallBackRequest { reason, .. }, mut status)) = fall_back.zip(status) {
@@ -135,11 +133,11 @@ impl<F: Fn() -> T, T: Future<Output = ()>> NodeUpgrader<F> {
                             Ok(()) => rollback_status(format!("{ROLLBACK_REASON}. {reason}")),
                             Err(error) => status_with(UpgradeProgress::Failed(format_error_chain(&error))),
                         };
-                        // The status precedes the reboot. Otherwise an older leader could take the upgrade for a success.
+                        // The status precedes the reboot. Otherwise the leader could take the upgrade for a success.
                         self.report_status(&request, status.clone()).await?;
                     }
                     // An earlier call may have ended between the status and the reboot.
-                    if status.is_rolled_back()
+                    if status.rolled_back
                         && status.boot == boot_state.boot_id
                         && let Err(error) = sys::run_blocking(reboot_machine).await
                     {
@@ -198,7 +196,7 @@ fn new_status(
     slot: String,
     progress: UpgradeProgress,
 ) -> UpgradeStatus {
-    UpgradeStatus { id: request.id.clone(), boot, slot, progress, rolled_back: Some(false) }
+    UpgradeStatus { id: request.id.clone(), boot, slot, progress, rolled_back: false }
 }
 
 /// Runs `kube-config upgrade` and then reboots.

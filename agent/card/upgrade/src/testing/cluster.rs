@@ -83,8 +83,8 @@ impl SimulatedCluster {
             id: request.id.clone(),
             boot: "x".into(),
             slot: "b".into(),
+            rolled_back: matches!(&progress, UpgradeProgress::Failed(reason) if reason.starts_with(ROLLBACK_REASON)),
             progress,
-            rolled_back: None,
         };
         self.annotate(
             name,

@@ -165,7 +165,7 @@ pub(super) fn find_rollback(node: &Node, updates: &BTreeMap<String, NodeUpdate>)
     let UpgradeProgress::Failed(reason) = &status.progress else { return None };
     let node = node.name_any();
     let is_same_version = updates.get(&node)?.new_version == version_in_id(&status.id);
-    (is_same_version && status.is_rolled_back()).then(|| UpdateEnd::NodeFailed {
+    (is_same_version && status.rolled_back).then(|| UpdateEnd::NodeFailed {
         error: format!("{node}: {reason}"),
         node,
         failure: NodeFailure::RolledBack,

@@ -11,7 +11,7 @@ use agent_socket::{ListedProblem, ProblemList};
 use api_client::ApiClient;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::{ProblemKind, ProblemSeverity, UpdateImpact};
+use machine_monitor::{ProblemSeverity, UpdateImpact};
 use serde_json::json;
 
 use super::decisions::{ApplicationState, SETTLING_TIME, describe_new_versions};
@@ -32,11 +32,6 @@ const MAX_OUTAGE: Duration = Duration::from_secs(15 * 60);
 /// How long the applications have to work after the last node. Most faults are listed within this time.
 const FINAL_OBSERVATION_TIME: Duration = Duration::from_secs(5 * 60);
 
-/// An older leader has recorded the problems before the update without their severities, and did not know all kinds. Then only
-/// the kinds that it has listed too count as outages.
-const OUTAGES_OF_OLDER_LEADERS: [ProblemKind; 3] =
-    [ProblemKind::PodsFail, ProblemKind::FailedCreate, ProblemKind::SiteRefused];
-
 impl ApplicationState {
     /// A problem that is muted, or is not observed now, does not count.
     fn from_problems(list: &ProblemList, update: &RunningUpdate) -> Self {
@@ -46,14 +41,7 @@ impl ApplicationState {
         });
         let is_new = |problem: &ListedProblem| !update.earlier_problems.contains(&problem.id);
         let is_new_outage = |problem: &&ListedProblem| {
-            problem.severity == ProblemSeverity::Down
-                && match &update.earlier_outages {
-                    Some(ids) => !ids.contains(&problem.id),
-                    None => {
-                        is_new(problem)
-                            && OUTAGES_OF_OLDER_LEADERS.iter().any(|kind| kind.reason() == problem.key.reason)
-                    }
-                }
+            problem.severity == ProblemSeverity::Down && !update.earlier_outages.contains(&problem.id)
         };
         if let Some(problem) = problems.clone().find(is_new_outage) {
             return Self::Broken(format!("This problem began during the update: {}.", problem.headline));
@@ -122,7 +110,7 @@ fn fall_back_state_of(
     state.is_requested = request.is_some_and(|request| request.id == node_update.request_id);
     if has_new_version(node, update) {
         let status: Option<UpgradeStatus> = parse_annotation(node, UPGRADE_STATUS_ANNOTATION);
-        let progress = status.filter(|status| !status.is_rolled_back()).map(|status| status.progress);
+        let progress = status.filter(|status| !status.rolled_back).map(|status| status.progress);
         state.progress = progress.filter(|progress| matches!(progress, UpgradeProgress::Failed(_)));
     }
     state

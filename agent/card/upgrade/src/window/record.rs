@@ -95,9 +95,9 @@ pub struct RunningUpdate {
     pub backup: Option<UpdateBackup>,
     /// The ids of the problems that existed before the update.
     pub earlier_problems: BTreeSet<String>,
-    /// The ids of the earlier problems with the severity "down". Older leaders do not record them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub earlier_outages: Option<BTreeSet<String>>,
+    /// The ids of the earlier problems with the severity "down".
+    #[serde(default)]
+    pub earlier_outages: BTreeSet<String>,
     /// The node whose drain began last.
     pub current_node: Option<String>,
     /// No further node is drained after this time. Otherwise, nodes could reboot at noon after a long power cut.

@@ -329,20 +329,6 @@ async fn fallback_waits_for_the_clock_and_for_risks() {
 }
 
 #[tokio::test]
-async fn kind_that_an_older_leader_could_not_list_causes_no_fallback() {
-    let mut leader = SimulatedAgent::start().await;
-    leader.lead(7).await;
-    let mut record = leader.record().await;
-    record.state.running.as_mut().unwrap().earlier_outages = None;
-    record.write(&leader.cluster.client()).await.unwrap();
-    leader.problems = outage_of("shop");
-    for (reason, returned) in [("RequestsFail", ""), ("PodsFail", "n2-back n3-back n1-back")] {
-        leader.problems.problems[0].key.reason = reason.into();
-        assert_eq!(leader.lead(30).await, returned);
-    }
-}
-
-#[tokio::test]
 async fn failed_fallback_names_the_nodes_that_keep_the_update() {
     let mut leader = SimulatedAgent::start().await;
     leader.lead(7).await;

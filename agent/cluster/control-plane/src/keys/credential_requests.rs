@@ -6,10 +6,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use axum::body::Body;
 use cluster::pki::CLUSTER_LOCAL_NAME;
-use http::{Request, StatusCode};
+use http::Request;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::administrator_access::AdministratorAccess;
@@ -83,10 +83,6 @@ impl AdministratorAccess {
             .body(Body::from(serde_json::to_vec(request)?))?;
         let response = self.client.send_request(request).await.map_err(|error| anyhow!(error));
         let response = response.context("the leader does not answer (see `kube-config info`)")?;
-        ensure!(
-            response.status() != StatusCode::NOT_FOUND,
-            "the leader has an older version: run this command on the leader, which `kube-config info` names"
-        );
         read_response(response).await
     }
 

@@ -29,8 +29,8 @@ use crate::state::node_files::NodeFiles;
 
 /// Pause between two requests.
 const SYNC_INTERVAL: Duration = Duration::from_secs(20);
-/// The same while the leader has an earlier version, which only issues certificates.
-const SYNC_INTERVAL_WITH_OLD_LEADER: Duration = Duration::from_secs(180);
+/// The same after the leader has issued no better certificates in place of the expired ones.
+const SYNC_INTERVAL_AFTER_USELESS_RENEWAL: Duration = Duration::from_secs(180);
 /// The same after a step in the replacement of keys or CAs. The pause doubles while nothing changes, for example
 /// because a member is off.
 const FIRST_PAUSE_DURING_ROTATION: Duration = Duration::from_secs(2);
@@ -252,8 +252,7 @@ impl KeySync {
         }
     }
 
-    /// Returns `None` if the leader does not accept this node's certificate because it has expired, or if the
-    /// leader has an earlier version.
+    /// Returns `None` if the leader does not accept this node's certificate because it has expired.
     async fn send_request(&self, request: KeySyncRequest) -> Result<Option<KeySyncResponse>> {
         let is_leading = self.store.status().borrow().leading;
         if is_leading {
@@ -263,7 +262,7 @@ impl KeySync {
             return self.cluster_keys.answer_member(own_record, request).await.map(Some);
         }
         let response = self.post_to_leader("keys", serde_json::to_vec(&request)?).await?;
-        if [StatusCode::UNAUTHORIZED, StatusCode::NOT_FOUND].contains(&response.status()) {
+        if response.status() == StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
         read_response(response).await.map(Some)
@@ -277,7 +276,7 @@ impl KeySync {
             .requirements(credentials, None, &self.member.addresses)
             .prefer(&certificates, &credentials.certificates)
         {
-            return Ok(SYNC_INTERVAL_WITH_OLD_LEADER);
+            return Ok(SYNC_INTERVAL_AFTER_USELESS_RENEWAL);
         }
         self.save_certificates(&certificates).await?;
         self.tls.replace(NodeCredentials { certificates, ..credentials.clone() })?;

@@ -214,14 +214,7 @@ impl MembershipApi {
     async fn add_member(&self, request: &join::JoinRequest) -> Result<JoinResponse, HttpError> {
         let inner = &*self.inner;
         let cas = ClusterCas::load(&*inner.kv).map_err(internal_error)?;
-        let mut ca = cas.signing_authority().map_err(internal_error)?;
-        if request.renews_certificates {
-            ca = ca.with_limited_lifetime(unix_now());
-        } else if cas.is_rotating() {
-            let text =
-                "this node's agent is too old to join while the cluster's CA is replaced: upgrade it first";
-            return Err((StatusCode::CONFLICT, text.into()));
-        }
+        let ca = cas.signing_authority().map_err(internal_error)?.with_limited_lifetime(unix_now());
         let result = ca.sign_node_certificate(&request.csr, &request.name);
         let (certificate, key) = result.map_err(|e| (StatusCode::BAD_REQUEST, e.to_string()))?;
         let format = newest_common_log_format(&inner.roster.get());

@@ -154,7 +154,6 @@ impl MemberUpdateReporter {
                         tracing::debug!(?update, "updated own member record");
                         self.refresh_roster().await;
                     }
-                    // A leader with an older version may not support this update.
                     Err(error) => {
                         let error = format_args!("{error:#}");
                         tracing::debug!(?update, error, "cannot update own member record yet");

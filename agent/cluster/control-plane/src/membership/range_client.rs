@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use axum::body::Body;
 use cluster::join::ClusterSettings;
 use cluster::range_change::RangeChange;
-use http::{Request, StatusCode};
+use http::Request;
 use http_body_util::BodyExt;
 use store::{Kv, Store};
 use tokio::time::{sleep, timeout};
@@ -86,7 +86,6 @@ impl RangeClient {
         };
         let result = timeout(REQUEST_TIMEOUT, exchange).await.context("timed out").flatten();
         let (status, body) = result.context("the leader does not answer: see kube-config info")?;
-        ensure!(status != StatusCode::NOT_FOUND, "the leader's version cannot change the ranges: upgrade it");
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
         Ok(serde_json::from_slice(&body)?)
     }

@@ -37,9 +37,6 @@ fn read_response(status: StatusCode, body: Bytes) -> Result<Option<Bytes>, Fetch
         StatusCode::OK => Ok(Some(body)),
         StatusCode::NOT_MODIFIED => Ok(None),
         StatusCode::SERVICE_UNAVAILABLE => Err(FetchStateError::Unavailable(anyhow::anyhow!(text()))),
-        StatusCode::NOT_FOUND => {
-            Err(FetchStateError::Unavailable(anyhow::anyhow!("its version is too old, upgrade it")))
-        }
         _ => Err(FetchStateError::Refused(text())),
     }
 }
@@ -181,9 +178,9 @@ mod tests {
 
     /// Then `kube-config backup` uses the newest state on this node.
     #[test]
-    fn leader_with_an_earlier_version_does_not_refuse() {
+    fn unavailable_leader_does_not_refuse() {
         let read = |status| read_response(status, Bytes::from_static(b"text"));
-        assert!(matches!(read(StatusCode::NOT_FOUND), Err(FetchStateError::Unavailable(_))));
+        assert!(matches!(read(StatusCode::SERVICE_UNAVAILABLE), Err(FetchStateError::Unavailable(_))));
         assert!(matches!(read(StatusCode::FORBIDDEN), Err(FetchStateError::Refused(text)) if text == "text"));
     }
 

@@ -215,18 +215,6 @@ async fn forbidden_secret_does_not_block_ingresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ingresses_are_served_while_an_older_leader_refuses_newer_objects() {
-    let api = api_with_ingress();
-    for resource in ["ingressroutes", "traefikservices", "tlsoptions", "tlsstores", "serverstransports"] {
-        api.set_fault(resource, Some(RequestFault::Status(403)));
-    }
-    api.set_fault("configmaps", Some(RequestFault::Status(403)));
-    let (demand, _task) = watch_demand(api.client());
-    assert!(StartingProxy::with_predecessor(&api).is_ready_within(Duration::from_secs(1)).await);
-    assert_eq!(*demand.borrow(), Some([80, 443].into()));
-}
-
-#[tokio::test(start_paused = true)]
 async fn ingresses_wait_for_the_ingress_routes_that_may_protect_them() {
     let api = api_with_ingress();
     api.set_fault("ingressroutes", Some(RequestFault::Status(503)));
@@ -244,8 +232,8 @@ async fn ingress_route_needs_the_process_until_traefik_is_installed() {
         ("ingressclasses", class("bramble", "bramble.io/ingress")),
         ("ingressroutes", route),
     ]);
-    // The first leader has an older version, which does not let nodes list IngressRoutes.
-    api.set_fault("ingressroutes", Some(RequestFault::Status(403)));
+    // The kind is not installed at first.
+    api.set_fault("ingressroutes", Some(RequestFault::Status(404)));
     let (mut demand, _task) = watch_demand(api.client());
     let mut wait_for_ports = async |ports: &[u16]| {
         let expected = Some(ports.iter().copied().collect());

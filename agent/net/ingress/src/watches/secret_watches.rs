@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_client::watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
+use api_client::watch::{ListWatch, ObjectEvent, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
 use certificate_rules::{CERTIFICATES_NAMESPACE, PUBLISHED_NAME, PublishedCertificates};
 use futures::StreamExt;
@@ -31,8 +31,7 @@ impl SecretWatches {
     pub fn new(client: ApiClient) -> Self {
         let (published, changes) = (PublishedSlot::default(), Arc::<Notify>::default());
         let watch = ListWatch::new(ResourceApi::namespaced(client.clone(), CERTIFICATES_NAMESPACE))
-            .with_field_selector(&format!("metadata.name={PUBLISHED_NAME}"))
-            .optional();
+            .with_field_selector(&format!("metadata.name={PUBLISHED_NAME}"));
         let task =
             AbortOnDropHandle::new(tokio::spawn(follow_published(watch, published.clone(), changes.clone())));
         Self { client, watches: BTreeMap::new(), published, _published_watch: task, changes }
@@ -75,13 +74,11 @@ async fn follow_published(mut watch: ListWatch<ConfigMap>, published: PublishedS
             Ok(ObjectEvent::InitDone) => listed.take(),
             Ok(ObjectEvent::Apply(object)) => Some(object),
             Ok(ObjectEvent::Delete(_)) => None,
-            // An older leader does not let nodes read the ConfigMap.
-            Err(ListWatchError::InitialListFailed(error)) if error.status_code() == Some(403) => None,
             Ok(ObjectEvent::Init) | Err(_) => continue,
         };
         let content = object.and_then(|object| PublishedCertificates::parse(&object.data?).ok());
         let mut current = published.lock();
-        // Sites keep their shared certificates while the ConfigMap is deleted, damaged or refused.
+        // Sites keep their shared certificates while the ConfigMap is deleted or damaged.
         let content = content.unwrap_or_else(|| PublishedCertificates {
             shared: current.as_ref().map(|known| known.shared.clone()).unwrap_or_default(),
             ..PublishedCertificates::default()

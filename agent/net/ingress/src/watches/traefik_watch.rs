@@ -63,7 +63,7 @@ async fn watch_group(
 ) {
     let group = MIDDLEWARE_GROUPS[index];
     let publish = |objects| groups.send_modify(|groups| groups[index] = Some(objects));
-    let (api_service, mut api_changes) = start_watch(api_service.optional());
+    let (api_service, mut api_changes) = start_watch(api_service);
     while api_changes.next().await.is_some() {
         if !api_service.state().is_empty() {
             let mut stores: Vec<KindStore> = kinds.iter().map(|_| KindStore::default()).collect();
@@ -119,10 +119,9 @@ impl KindStore {
             Ok(ObjectEvent::Delete(object)) => {
                 self.objects.get_or_insert_default().remove(&object.name);
             }
-            // The kind is not installed, or an older leader does not let nodes read it. Known objects stay, so that
-            // their access rules continue after such a leader was elected.
+            // The kind is not installed.
             Err(ListWatchError::InitialListFailed(error))
-                if self.objects.is_none() && matches!(error.status_code(), Some(403 | 404)) =>
+                if self.objects.is_none() && error.status_code() == Some(404) =>
             {
                 self.objects = Some(BTreeMap::new());
             }

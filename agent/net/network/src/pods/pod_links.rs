@@ -3,7 +3,6 @@
 
 use std::net::Ipv4Addr;
 
-use floating_address::{MacAddress, send_gratuitous_arp};
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
@@ -64,26 +63,13 @@ pub(crate) async fn read_leases(handle: &Handle, cidr: Ipv4Net) -> Result<PodIpa
 
 /// Isolates the pods that exist from before a restart, and connects them again if the bridge was deleted meanwhile.
 /// [`enable_proxy_arp`] must be called before. A pod that fails does not affect the others.
-pub(crate) async fn isolate_existing_pods(
-    handle: &Handle,
-    bridge_index: u32,
-    gateway: Ipv4Addr,
-) -> Result<(), NetworkError> {
-    let mut addresses = Vec::new();
+pub(crate) async fn isolate_existing_pods(handle: &Handle, bridge_index: u32) -> Result<(), NetworkError> {
     for link in links::list_links(handle).await?.iter().filter(|link| is_pod_link(link)) {
-        let Some((pod, address)) = links::link_alias(link).and_then(parse_lease_alias) else { continue };
-        match isolate_existing_pod(handle, bridge_index, link.header.index).await {
-            Ok(()) => addresses.push(address),
-            Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(%pod, error, "cannot isolate pod, network policies may not apply to it");
-            }
+        let Some((pod, _)) = links::link_alias(link).and_then(parse_lease_alias) else { continue };
+        if let Err(error) = isolate_existing_pod(handle, bridge_index, link.header.index).await {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(%pod, error, "cannot isolate pod, network policies may not apply to it");
         }
-    }
-    // An earlier version connected the pods of a node directly, so they know each other's MAC addresses.
-    let result = send_gratuitous_arp(bridge_index, MacAddress(mac_address_for(gateway)), &addresses);
-    if let Err(error) = result {
-        tracing::warn!(%error, "cannot announce the addresses of pods, they may not reach each other for a minute");
     }
     Ok(())
 }

@@ -151,15 +151,10 @@ pub(crate) async fn route_service_cidr(
 ) -> Result<(), NetworkError> {
     let service_cidr = service_cidr.into();
     for route in list_own_routes(handle, address_family(&service_cidr)).await? {
-        // A stale route is from an earlier configuration, or from an earlier version that served cluster IPs
-        // in the node's own network namespace.
-        let is_stale = match route.header.kind {
-            RouteType::Unreachable => {
-                !is_pod_fallback(&route) && route_destination(&route) != Some(service_cidr)
-            }
-            // A local route without a destination belongs to the transparent sockets.
-            kind => kind == RouteType::Local && route_destination(&route).is_some(),
-        };
+        // A stale route is from an earlier configuration.
+        let is_stale = route.header.kind == RouteType::Unreachable
+            && !is_pod_fallback(&route)
+            && route_destination(&route) != Some(service_cidr);
         if is_stale {
             delete_route(handle, route).await?;
         }

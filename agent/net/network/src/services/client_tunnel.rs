@@ -170,7 +170,7 @@ fn tunnel_probes(config: &NetworkConfig, peer: &PeerNode) -> impl Iterator<Item 
     };
     let ipv6_probe = peer.ipv6.as_ref().map(|ipv6| TunnelProbe {
         pods: ipv6.pod_cidr.into(),
-        // An older agent has this tunnel only for IPv4, and sends replies by the usual routes. So the source is an address
+        // A node without the tunnel for IPv6 sends replies by the usual routes. So the source is an address
         // to which these do not lead: one of the other node's pod network, which no pod has.
         source: Some(ipv6.pod_cidr.broadcast().into()),
         destination: ipv6::pod_address(ipv6.pod_cidr, peer.pod_cidr, peer.gateway()).into(),
@@ -178,7 +178,7 @@ fn tunnel_probes(config: &NetworkConfig, peer: &PeerNode) -> impl Iterator<Item 
     [ipv4_probe].into_iter().chain(ipv6_probe)
 }
 
-/// Returns the networks of pods whose nodes answer through the tunnel. Nodes with an older agent do not, and a firewall
+/// Returns the networks of pods whose nodes answer through the tunnel. A firewall
 /// may drop the packets. `port` is a TCP port on which nodes accept connections of other nodes.
 pub(crate) async fn find_reachable_networks(
     config: &NetworkConfig,

@@ -341,30 +341,3 @@ fn networks_of_nodes_that_do_not_return_replies_are_left_out() {
     assert!(a.node.ns.connect_tcp(([10, 1, 2, 1], PROBE_PORT).into()).is_ok());
     assert_eq!(client_address_networks(&a.node, &a.network), own_network);
 }
-
-/// An older agent connects the pods of a node directly, so they know each other's MAC addresses.
-#[test]
-fn existing_pods_are_isolated_without_interruption() {
-    let lan = TestLan::new();
-    let node = SimulatedNode::new();
-    lan.connect_machine(&node.ns, "eth0", "node", "192.168.77.2/24");
-    let NodeWithPod { node, config, network, pod, pod_ip } =
-        NodeWithPod::new(node, new_config("192.168.77.2", "10.1.0.0/24"));
-    let other_pod = TestNamespace::new();
-    let other_pod_ip = node.attach_pod(&network, "other", &other_pod);
-    drop(network);
-    node.ns.run_command("sysctl", "-w net.ipv4.conf.bramble0.proxy_arp_pvlan=0");
-    for port in node.ns.run_ip("-o link show master bramble0").lines() {
-        let name = port.split([' ', '@']).nth(1).unwrap();
-        node.ns.run_ip(&format!("link set dev {name} type bridge_slave isolated off"));
-    }
-    assert_eq!(client_ip_seen_by_server(&pod, &other_pod, other_pod_ip.into()), IpAddr::V4(pod_ip));
-    let gateway_mac = "0a:62:0a:01:00:01";
-    let neighbour = format!("neighbour show {other_pod_ip}");
-    assert!(!pod.run_ip(&neighbour).contains(gateway_mac));
-
-    let _network = node.start_network(&config);
-    assert!(pod.run_ip(&neighbour).contains(gateway_mac), "{}", pod.run_ip(&neighbour));
-    assert!(!node.ns.run_command("bridge", "-d link show").contains("isolated off"));
-    assert_eq!(client_ip_seen_by_server(&pod, &other_pod, other_pod_ip.into()), IpAddr::V4(pod_ip));
-}

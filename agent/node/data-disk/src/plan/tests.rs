@@ -24,7 +24,6 @@ struct Model {
     spare: Content,
     disk: Content,
     marker: Marker,
-    has_drop_in: bool,
     is_mounted: bool,
     is_running: bool,
     newest_version: u32,
@@ -37,7 +36,6 @@ impl Model {
             spare: Content::Nothing,
             disk: Content::Nothing,
             marker: Marker::None,
-            has_drop_in: false,
             is_mounted: false,
             is_running: true,
             newest_version: 1,
@@ -63,8 +61,7 @@ impl Model {
             MoveStep::MarkIncomplete => self.marker = Marker::Incomplete,
             MoveStep::MarkComplete => self.marker = Marker::Complete,
             MoveStep::MarkOutdated => self.marker = Marker::Outdated,
-            MoveStep::WriteDropIn => self.has_drop_in = true,
-            MoveStep::RemoveDropIn => self.has_drop_in = false,
+            MoveStep::RemoveDropIn => {}
             MoveStep::Exchange => {
                 assert!(!self.is_mounted, "a mount point cannot be renamed");
                 std::mem::swap(&mut self.directory, &mut self.spare);
@@ -96,7 +93,6 @@ impl Model {
     fn boot(&mut self) {
         (self.is_mounted, self.is_running) = (self.directory == Content::Placeholder, true);
         if self.is_mounted {
-            assert!(self.has_drop_in, "an earlier version has to find the disk too: {self:?}");
             assert_eq!(self.marker, Marker::Complete);
             self.spare = Content::Nothing;
         }

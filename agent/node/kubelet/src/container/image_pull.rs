@@ -2,7 +2,6 @@
 //! credentials and records events.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -14,7 +13,6 @@ use crate::container::pull_records::{PullKey, PullRecord, select_fallback_images
 use crate::container::pull_secrets;
 use crate::container::spec::{label, restart_count_of};
 use crate::node::local_node::LocalNode;
-use crate::pod::containers::all_containers;
 use crate::state_machine::types::{ContainerStartError, KubernetesEvent};
 
 /// How long a container that has a fallback image waits for the manifest. It allows for one mirror whose connection times out.
@@ -50,25 +48,6 @@ pub async fn ensure_container_image(
     container: &Container,
 ) -> Result<Image, ContainerStartError> {
     ImageRequest::for_container(node, pod, container).ensure_image().await
-}
-
-/// Records the pulls of containers that an earlier version has started, so that the pod's replacement has a fallback too.
-pub async fn record_earlier_pulls(node: Arc<LocalNode>, pod: Arc<Pod>) {
-    for (_, container) in pod.spec.as_ref().map(all_containers).unwrap_or_default() {
-        let request = ImageRequest::for_container(&node, &pod, &container);
-        if request.policy() == "Always"
-            && let Some(image_id) = request.find_image_of_last_run().await
-            && node.pull_records.list(&pod, request.reference).await.is_empty()
-            // Of several credentials, it is unknown which the registry has accepted.
-            && let [auth] = &request.list_credentials().await[..]
-            // The secret with which the image was pulled may be missing or unreadable now.
-            && (auth.is_some() || pod.spec.iter().all(|spec| spec.image_pull_secrets.as_ref().is_none_or(Vec::is_empty)))
-            // The container may have restarted while the secrets were read.
-            && node.pull_records.list(&pod, request.reference).await.is_empty()
-        {
-            request.record_pull(auth.as_ref(), image_id, false).await;
-        }
-    }
 }
 
 /// Returns the images of the volumes that the container mounts, by volume name, and pulls them if necessary.

@@ -23,7 +23,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::container::image_pull::record_earlier_pulls;
 use crate::container::resource_limits;
 use crate::container::resources::ContainerResources;
 use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedContainer};
@@ -141,10 +140,6 @@ impl PodWorker {
             tracing::warn!(pod = namespaced_name(&pod), %error, "failed to publish container logs");
         }
         let mut recovered_pod = recovery::recover_pod_state(&node, &pod, &dir).await;
-        if !recovered_pod.containers.is_empty() {
-            // Reading the pull secrets must not delay the pod.
-            tokio::spawn(record_earlier_pulls(node.clone(), pod.clone()));
-        }
         let container_users = recovery::recover_container_users(&node, &pod).await;
         // Pods with running containers were admitted before the agent restarted.
         let was_admitted = recovered_pod.has_sandbox
@@ -216,7 +211,7 @@ impl PodWorker {
         if self.has_volume(volumes::may_be_csi_volume) {
             self.spawn(sync::maintain_csi_volumes(self.node.clone(), self.pod.clone()));
         }
-        // An older agent may have mounted the volumes without exposing them.
+        // The previous agent may have ended before it could expose the volumes.
         if self.state_machine.volume_mount.is_done() {
             self.expose_volumes_in_background();
         }

@@ -89,9 +89,7 @@ fn open_log_entry(root: &Path, path: &str) -> io::Result<LogEntry> {
     )?);
     let (metadata, handle_path) = (handle.metadata()?, format!("/proc/self/fd/{}", handle.as_raw_fd()));
     if metadata.is_file() {
-        // The shim of an earlier version appends its buffered lines when the log is opened.
-        let file = File::open(handle_path)?;
-        return Ok(LogEntry::File { length: file.metadata()?.len(), file });
+        return Ok(LogEntry::File { length: metadata.len(), file: File::open(handle_path)? });
     }
     if !metadata.is_dir() {
         return Err(not_found());

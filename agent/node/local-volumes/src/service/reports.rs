@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Json;
-use axum::extract::{self, RawQuery, State};
+use axum::extract::{RawQuery, State};
 use volume_copy::{CopyStore, SourceTree};
-use volume_rules::{CONFIRMATION_RECORD_INTERVAL, DataHistory, StoredVolume, StoredVolumeKind};
+use volume_rules::{CONFIRMATION_RECORD_INTERVAL, StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
 use crate::inventory::{CONFIRMATION_FILE, measure_used_bytes, read_confirmation_age, seconds_since};
@@ -23,36 +23,13 @@ pub(super) async fn serve_stored_volumes(
         let mut stored_volumes = service.list_stored_volumes(needs_history);
         for stored in stored_volumes.iter_mut().filter(|_| needs_usage) {
             stored.used_bytes = measure_used_bytes(stored);
-            if let (StoredVolumeKind::Directory { .. }, Some(details), true) =
-                (stored.kind, &mut stored.details, needs_history)
-            {
-                details.unchanged_seconds = find_last_change(&stored.path).map(seconds_since);
+            if needs_history && matches!(stored.kind, StoredVolumeKind::Directory { .. }) {
+                stored.details.unchanged_seconds = find_last_change(&stored.path).map(seconds_since);
             }
         }
         stored_volumes
     };
     Json(sys::run_blocking(list).await)
-}
-
-/// A leader of an earlier version asks this before it recovers a volume from this node's copy.
-pub(super) async fn serve_copy(
-    State(service): State<Arc<VolumeCopyService>>,
-    extract::Path(name): extract::Path<String>,
-) -> Json<Option<StoredVolume>> {
-    let volume = service.read_volume(&name).await.ok();
-    let chosen_history = volume.and_then(|(_, volume)| volume.transferred()?.history.clone());
-    // An empty history chooses a directory that has no record.
-    let is_chosen = |copy: &DataHistory| {
-        chosen_history
-            .as_ref()
-            .is_none_or(|chosen| *chosen != DataHistory::default() && chosen.is_part_of(copy))
-    };
-    let stored_volumes = sys::run_blocking(move || service.list_stored_volumes(false)).await;
-    Json(stored_volumes.into_iter().find(|stored| {
-        stored.volume == name
-            && matches!(stored.kind, StoredVolumeKind::Copy { .. })
-            && stored.details.as_ref().is_some_and(|details| is_chosen(&details.history))
-    }))
 }
 
 fn find_last_change(directory: &Path) -> Option<u64> {
@@ -95,7 +72,6 @@ impl VolumeCopyService {
             self.volumes.directories.add_gone_directories(&mut stored_volumes);
         }
         for StoredVolume { volume, kind, problem, details, .. } in &mut stored_volumes {
-            let details = details.get_or_insert_default();
             self.volumes.cluster().clone_into(&mut details.cluster);
             match kind {
                 StoredVolumeKind::Directory { .. } if problem.is_none() => {

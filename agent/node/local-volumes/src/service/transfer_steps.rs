@@ -39,10 +39,6 @@ impl VolumeCopyService {
         name: String,
         request: VolumeTransfer,
     ) -> Result<StepReport, LocalVolumeError> {
-        // An older leader lists no volumes. It would move one volume at a time, and would not have the copy checked.
-        if request.volumes.is_empty() && !request.step.is_committed() {
-            return Err(LocalVolumeError::LeaderTooOld);
-        }
         let (object, volume) = self.read_volume(&name).await?;
         let transfer =
             volume.transfer.as_ref().filter(|own| (&own.id, own.step) == (&request.id, request.step));

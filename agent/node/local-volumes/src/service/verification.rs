@@ -85,7 +85,7 @@ impl VolumeCopyService {
             last_attempts.retain(|_, time| time.elapsed() < VERIFICATION_INTERVAL);
             let service = self.clone();
             for stored in sys::run_blocking(move || service.list_stored_volumes(false)).await {
-                let verified_seconds = stored.details.and_then(|details| details.verified_seconds);
+                let verified_seconds = stored.details.verified_seconds;
                 if !matches!(stored.kind, StoredVolumeKind::Copy { .. })
                     || verified_seconds.is_some_and(|seconds| seconds < VERIFICATION_INTERVAL.as_secs())
                     || last_attempts.contains_key(&stored.path)

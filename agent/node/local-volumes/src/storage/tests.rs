@@ -211,7 +211,7 @@ fn new_volume_takes_a_former_copy_and_keeps_its_own_data() {
     let former_copy = list().find(|stored| stored.path.starts_with(second.state.path())).unwrap();
     let part = TransferredVolume {
         name: "pvc-2".to_owned(),
-        history: former_copy.details.map(|details| details.history),
+        history: Some(former_copy.details.history),
         former_volume: Some("pvc-1".to_owned()),
         ..TransferredVolume::default()
     };

@@ -213,11 +213,6 @@ impl Remedy {
         Self { steps: steps.collect() }
     }
 
-    /// Falls back to the text of an older agent, which sends no steps.
-    pub fn or_text(&self, text: &str) -> Self {
-        if self.is_empty() && !text.is_empty() { Self::new().advise(text) } else { self.clone() }
-    }
-
     fn with_step(mut self, text: &str, action: Option<RemedyAction>) -> Self {
         self.steps.push(RemedyStep { text: as_sentence(text), action, is_continuation: false });
         self

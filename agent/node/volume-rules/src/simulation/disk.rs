@@ -132,14 +132,7 @@ impl VolumeDisk {
             let details =
                 DataDetails { history, cluster, damaged_files, has_exact_age: true, ..Default::default() };
             let (path, used_bytes, problem) = Default::default();
-            StoredVolume {
-                volume: volume.to_owned(),
-                path,
-                kind,
-                used_bytes,
-                problem,
-                details: Some(details),
-            }
+            StoredVolume { volume: volume.to_owned(), path, kind, used_bytes, problem, details }
         };
         let (record, state) = (self.record.as_ref().map(|(record, _)| record), self.directory_state());
         let mut entries = Vec::from_iter(record.map(|record| {
@@ -161,16 +154,15 @@ impl VolumeDisk {
                 volume: name.to_owned(),
                 ..entry(kind, Some(&copy.history), copy.is_damage_known.into())
             };
-            if let Some(details) = stored.details.as_mut().filter(|_| copy.is_former) {
-                details.origin = DataOrigin { volume: former_volume.clone(), ..DataOrigin::default() };
+            if copy.is_former {
+                stored.details.origin = DataOrigin { volume: former_volume.clone(), ..DataOrigin::default() };
             }
             entries.push(stored);
         }
         for data in &self.deleted {
             let copy_history = data.copy.as_ref().map(|copy| copy.history.clone());
             let mut stored = entry(StoredVolumeKind::Replaced, None, 0);
-            stored.details.get_or_insert_default().deletion =
-                Some(Box::new(DeletionDetails { copy_history, ..Default::default() }));
+            stored.details.deletion = Some(Box::new(DeletionDetails { copy_history, ..Default::default() }));
             entries.push(StoredVolume {
                 volume: deleted_name(volume),
                 path: data.id.clone().into(),

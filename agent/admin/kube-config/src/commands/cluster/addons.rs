@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use agent_socket::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, AddonRequest, CommandErrorCode};
+use agent_socket::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, AddonRequest};
 use anyhow::Result;
 
 use crate::agent_request::post_to_agent;
@@ -19,12 +19,7 @@ pub(crate) async fn enable(names: &[String], socket: &Path) -> Result<()> {
 
 pub(crate) async fn disable(names: &[String], socket: &Path, confirmation: Confirmation) -> Result<()> {
     if confirmation == Confirmation::Ask {
-        let losses = match post_to_agent(socket, &AddonLossQuery { names: names.to_vec() }).await {
-            Err(error) if error.code() == Some(CommandErrorCode::UnknownRequest) => {
-                AddonLosses::Unknown { reason: "the agent is older than this command".to_owned() }
-            }
-            result => result?,
-        };
+        let losses = post_to_agent(socket, &AddonLossQuery { names: names.to_vec() }).await?;
         confirm_destruction(confirmation, &describe_losses(names, losses))?;
     }
     post_to_agent(socket, &AddonRequest::Disable { names: names.to_vec() }).await?;

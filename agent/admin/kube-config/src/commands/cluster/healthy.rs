@@ -35,7 +35,7 @@ async fn check_agent(socket: &Path, excluded: &[String]) -> Result<()> {
 }
 
 fn check_agent_info(info: &AgentInfo, excluded: &[String]) -> Result<(), UnhealthyAgent> {
-    let mut faults = info.all_faults();
+    let mut faults = info.faults.clone();
     faults.retain(|fault| !fault.is_warning() && !excluded.contains(&fault.name));
     if faults.is_empty() { Ok(()) } else { Err(UnhealthyAgent(faults)) }
 }
@@ -46,23 +46,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    fn agent_info(role: &str, leader: Option<&str>, problem: Option<&str>) -> AgentInfo {
-        let info = json!({
-            "version": "", "kubernetes": "", "node": "a", "role": role, "leader": leader, "voters": [],
-            "problem": problem,
-        });
-        serde_json::from_value(info).unwrap()
-    }
-
-    #[test]
-    fn health_of_an_older_agent_depends_on_problem_role_and_leader() {
-        assert_eq!(check_agent_info(&agent_info("none", None, None), &[]), Ok(()));
-        assert_eq!(check_agent_info(&agent_info("worker", Some("a"), None), &[]), Ok(()));
-        assert!(check_agent_info(&agent_info("worker", None, None), &[]).is_err());
-        let error = check_agent_info(&agent_info("none", None, Some("no cgroup")), &[]).unwrap_err();
-        assert!(error.to_string().starts_with("no cgroup. Read the agent's log"), "{error}");
-    }
 
     #[test]
     fn each_fault_counts_unless_it_is_a_warning_or_excluded() {
@@ -80,7 +63,8 @@ mod tests {
                 Remedy::new().advise("delete files"),
             ),
         ];
-        let info = AgentInfo { faults: Some(faults), ..agent_info("worker", Some("a"), None) };
+        let info = json!({"version": "", "kubernetes": "", "node": "a", "role": "worker", "voters": [], "faults": faults});
+        let info: AgentInfo = serde_json::from_value(info).unwrap();
         assert_eq!(check_agent_info(&info, &[]).unwrap_err().to_string(), "full. Delete files.");
         assert_eq!(check_agent_info(&info, &["disk-full".to_owned()]), Ok(()));
     }

@@ -73,7 +73,7 @@ struct NodeInfo {
 impl From<AgentInfo> for NodeInfo {
     fn from(info: AgentInfo) -> Self {
         Self {
-            faults: info.all_faults(),
+            faults: info.faults.clone(),
             agent_version: info.version,
             kubernetes_version: info.kubernetes,
             node: info.node,
@@ -233,7 +233,7 @@ fn print_node_info(info: &AgentInfo) {
     if let Some(services) = &info.services {
         println!("services: {services}");
     }
-    for fault in info.all_faults() {
+    for fault in &info.faults {
         println!("{}: {fault}", if fault.is_warning() { "warning" } else { "problem" });
     }
     if let Some(recovery) = &info.recovery {

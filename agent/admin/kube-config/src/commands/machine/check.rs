@@ -211,7 +211,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
 
 /// Returns one result for each fault that the agent reports.
 fn check_agent(agent: &Result<AgentInfo, AgentCommandError>, is_installed: bool) -> Vec<CheckResult> {
-    let faults = agent.as_ref().map(AgentInfo::all_faults).unwrap_or_default();
+    let faults = agent.as_ref().map(|info| info.faults.clone()).unwrap_or_default();
     if faults.is_empty() {
         return vec![check_agent_without_faults(agent, is_installed)];
     }

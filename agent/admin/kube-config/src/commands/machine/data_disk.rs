@@ -220,7 +220,7 @@ pub(crate) async fn execute_move(data_move: DataMove, socket: &Path) -> Result<(
     let result = sys::run_blocking(execute_steps).await;
     let has_service = has_systemd() && is_service_installed();
     if has_service {
-        // The drop-in is for later boots, but systemctl would warn about a changed unit.
+        // After the removal of a drop-in, systemctl would warn about a changed unit.
         let _ = run_systemctl(&["daemon-reload"]);
     }
     result.context("the move did not finish, and no data of this node is lost. `kube-config data-disk` shows where it is")?;
@@ -244,15 +244,8 @@ fn describe_step(step: MoveStep) -> Option<&'static str> {
 
 async fn request_stop(socket: &Path, data_dir: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     match call_agent(socket, &ReleaseDataRequest(data_dir.to_owned()), |_| {}).await {
-        Ok(()) | Err(AgentRequestError::Connect { .. }) => Ok(()),
-        Err(AgentRequestError::IncompleteResponse(_)) => {
-            // An agent that ends removes its socket. An earlier version does not know the request.
-            sleep(POLL_INTERVAL).await;
-            if UnixStream::connect(socket).is_ok() {
-                return Err("the agent is older than this command: type `systemctl restart bramble`".into());
-            }
-            Ok(())
-        }
+        // The agent can end before it has sent its whole response.
+        Ok(()) | Err(AgentRequestError::Connect { .. } | AgentRequestError::IncompleteResponse(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

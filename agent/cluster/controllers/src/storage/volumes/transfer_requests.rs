@@ -84,8 +84,7 @@ async fn ask_node<T: DeserializeOwned>(
         request.body(body.unwrap_or_default().into_bytes()).map_err(|error| failure(error.into()))?;
     let response = tokio::time::timeout(NODE_REQUEST_TIMEOUT, client.request(request)).await;
     match response.map_err(|error| failure(error.into()))?.map_err(ApiWriteError::Api) {
-        // An earlier version cannot parse the name of a new step.
-        Err(error) if matches!(error.status_code(), Some(404 | 422)) => Ok(None),
+        Err(error) if error.status_code() == Some(404) => Ok(None),
         result => result.map(Some),
     }
 }
@@ -186,10 +185,11 @@ impl ReconcileAction for RecoveryAction {
     ) -> Result<Option<ApiWrite>, crate::testing::ApiStatusError> {
         let copies = self.recovery.volumes.iter().filter_map(|due| {
             let node = due.volume.copy_node.clone().filter(|node| self.ready_nodes.contains(node))?;
-            let kind =
-                volume_rules::StoredVolumeKind::Copy { epoch: due.volume.placement.epoch, age_seconds: 1 };
-            let (volume, (path, used_bytes, problem, details)) =
-                (due.volume.name.clone(), Default::default());
+            let epoch = due.volume.placement.epoch;
+            let kind = volume_rules::StoredVolumeKind::Copy { epoch, age_seconds: 1 };
+            let history = volume_rules::DataHistory::of_legacy_copy(epoch, epoch);
+            let details = volume_rules::DataDetails { history, ..Default::default() };
+            let (volume, (path, used_bytes, problem)) = (due.volume.name.clone(), Default::default());
             let stored = volume_rules::StoredVolume { volume, path, kind, used_bytes, problem, details };
             Some(volume_rules::NodeData { node, stored })
         });

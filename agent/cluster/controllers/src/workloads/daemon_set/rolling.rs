@@ -36,8 +36,7 @@ fn is_old_pod_available(view: &DaemonSetView<'_>, old: &Pod, cx: &ReconcileConte
 /// A node that was tainted later loses its old pod in a rollout. A node that is down is left out, because its pod would
 /// use up maxUnavailable until the node returns.
 fn is_part_of_rollout(node: &DaemonNode<'_>) -> bool {
-    node.placement == DaemonPlacement::MustRun
-        || (!node.pods.is_empty() && !node.is_down)
+    node.placement == DaemonPlacement::MustRun || (!node.pods.is_empty() && !node.is_down)
 }
 
 /// Returns the writes of the next step of a rolling update.
@@ -85,9 +84,7 @@ fn replace_with_surge(
     let (mut surge_count, mut nodes_to_update, mut candidates, mut replaced_pods) =
         (0_usize, Vec::new(), Vec::new(), Vec::new());
     let (mut available_count, mut misscheduled_pods) = (0_usize, Vec::new());
-    for (node, daemon_node) in
-        view.nodes.iter().filter(|(_, daemon_node)| is_part_of_rollout(daemon_node))
-    {
+    for (node, daemon_node) in view.nodes.iter().filter(|(_, daemon_node)| is_part_of_rollout(daemon_node)) {
         let Some((new, old)) = updated_and_old_pod(view, daemon_node) else {
             surge_count += 1;
             continue;

@@ -142,7 +142,7 @@ mod tests {
     fn copy_is_selected_by_its_claim_or_volume_unless_that_is_ambiguous() {
         let stored = |volume: &str, claim: &str, kind| {
             let origin = DataOrigin { claim: claim.to_owned(), ..DataOrigin::default() };
-            let details = Some(DataDetails { origin, unchanged_seconds: Some(1), ..DataDetails::default() });
+            let details = DataDetails { origin, unchanged_seconds: Some(1), ..DataDetails::default() };
             let (path, used_bytes, problem) = Default::default();
             StoredVolume { volume: volume.to_owned(), path, kind, used_bytes, problem, details }
         };

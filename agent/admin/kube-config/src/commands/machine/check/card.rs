@@ -49,7 +49,7 @@ fn describe_card(
     const NAME: &str = "card";
     let replace =
         "save what you need with `kube-config backup --volumes FILE`, and replace this card or disk";
-    let faulty_disks = health.list_faulty_disks();
+    let faulty_disks = &health.faulty_disks;
     let repair = "follow the steps that `kube-config info` lists for this disk";
     if let Some(disk) = faulty_disks.iter().find(|disk| disk.is_read_only) {
         return CheckResult::problem(NAME, format!("the {disk} is read-only"), repair);
@@ -115,11 +115,16 @@ mod tests {
         let emmc = |percent| StorageHealth { used_life_percent: Some(percent), ..StorageHealth::default() };
         assert_eq!(check(emmc(10), 0), CheckStatus::Ok);
         assert_eq!(check(emmc(110), 0), CheckStatus::Warning);
+        let with_disk = |disk| StorageHealth { faulty_disks: vec![disk], ..StorageHealth::default() };
+        let disk = machine_monitor::MountedDisk::default;
         assert_eq!(
-            check(StorageHealth { file_system_errors: Some(1), ..healthy.clone() }, 0),
+            check(with_disk(machine_monitor::MountedDisk { errors: 1, ..disk() }), 0),
             CheckStatus::Warning
         );
-        assert_eq!(check(StorageHealth { is_read_only: Some(true), ..healthy }, 0), CheckStatus::Problem);
+        assert_eq!(
+            check(with_disk(machine_monitor::MountedDisk { is_read_only: true, ..disk() }), 0),
+            CheckStatus::Problem
+        );
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn find_defect(result: &PodPathResult) -> Option<PathDefect> {
         ),
         PodPathResult::NoKey => (
             "no key encrypts the packets of pods",
-            "`kube-config info` on the second node says why it has none; an earlier version needs an upgrade",
+            "`kube-config info` on the second node says why it has none",
         ),
     };
     Some(PathDefect { description: description.to_owned(), remedy: remedy.to_owned() })

@@ -14,7 +14,7 @@ use card_settings::{NetworkSettings, NodeSettings, WifiSettings};
 use serde::{Deserialize, Serialize};
 
 use super::apply::apply_file;
-use super::plan::{PlannedFile, WIFI_CONFIG_FILE, agent_address, plan_access_files};
+use super::plan::{PlannedFile, agent_address, plan_access_files};
 use super::read_state_file;
 use crate::host::files::{STATE_DIRECTORY, replace_file};
 

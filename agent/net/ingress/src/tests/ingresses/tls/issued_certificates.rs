@@ -343,14 +343,11 @@ async fn shared_certificates_outlast_the_deletion_of_their_list() {
     let list =
         published(&json!({"shared": [{"secretName": "a"}], "httpAnswers": {"a.test/token": "token.key"}}));
     api.put_object("configmaps", list.clone());
-    api.set_fault("configmaps", Some(RequestFault::Status(403)));
     let watches = SecretWatches::new(api.client());
     let next_counts = async || {
         watches.wait_for_change().await;
         watches.published_certificates().map(|list| (list.shared.len(), list.http_answers.len()))
     };
-    assert_eq!(next_counts().await, Some((0, 0)), "an older leader refuses the list");
-    api.clear_faults();
     assert_eq!(next_counts().await, Some((1, 1)));
     api.remove_object("configmaps", &list);
     assert_eq!(next_counts().await, Some((1, 0)));

@@ -29,31 +29,6 @@ async fn deletion_does_not_wait_for_a_pull() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replacement_of_a_pod_without_a_record_starts_while_the_registry_is_silent() {
-    let mut harness = KubeletHarness::new();
-    // The tag has moved to another image.
-    let image = runtime::Image { tags: Vec::new(), ..crate::testing::fake_image("img:latest") };
-    harness.runtime.lock_state().images.push(image);
-    let spec = json!({"containers": [{"name": "c", "image": "img:latest"}]});
-    harness.create_pod(spec.clone());
-    harness.wait_until_pod_ready().await;
-    harness.stop_kubelet().await;
-    let records = harness.state.path().join("images/pulls.json");
-    std::fs::remove_file(&records).unwrap();
-    harness.runtime.lock_state().stalled_images.insert("img:latest".into());
-    harness.start_kubelet();
-    harness.request_pod_deletion(30);
-    harness.api.wait_until(POD_PATH, "deleted", Value::is_null).await;
-    harness
-        .api
-        .put(POD_PATH, json!({"metadata": {"name": "p", "namespace": "default", "uid": "u2"}, "spec": spec}));
-    harness.api.wait_until(POD_PATH, "pending", |pod| pod["status"]["phase"] == "Pending").await;
-    crate::eviction::image_gc::remove_unused_images(&harness.kubelet.as_ref().unwrap().node, || true).await;
-    harness.wait_until_pod_ready().await;
-    harness.api.wait_for_event("RegistryUnreachable").await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn refusal_of_a_registry_also_counts_during_a_later_outage() {
     let harness = KubeletHarness::new();
     harness.runtime.lock_state().images.push(crate::testing::fake_image("img:latest"));
