@@ -30,6 +30,7 @@ use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::leader::added_ipv6_ranges::add_configured_ipv6_ranges;
 use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
 use bramble_control_plane::peers::join_client::JoinClient;
+use bramble_control_plane::peers::outdated_agents::ensure_members_are_supported;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use bramble_control_plane::state::system_clock;
@@ -221,6 +222,9 @@ impl NodeAgent {
             sys::run_blocking(move || files.repair_for_start()).await?;
         }
         let Some(state) = self.files.load_state()? else { return Ok(()) };
+        if self.running_node().is_none() {
+            ensure_members_are_supported(&self.files, &state, self.config.kubelet_port).await?;
+        }
         let mut state = add_configured_ipv6_ranges(&self.config.cluster_settings()?, &self.files, state)?;
         if let Some(address) = node_address::find_unfixed_tunnel_address(&self.config, &state).await {
             let updated_state = self.files.update_state(|state| state.fixed_address = Some(address))?;
@@ -490,6 +494,7 @@ impl NodeAgent {
         let started_at = Instant::now();
         let mut join_client =
             JoinClient::connect(SocketAddr::new(options.master, self.config.api_port)).await?;
+        join_client.ensure_leader_is_supported().await?;
         join_client.verify_server(&token).await?;
         progress.report(format!("Verified the Kubernetes master at {}", options.master));
         let (address, fixed_address) =
@@ -554,6 +559,7 @@ impl NodeAgent {
             first: false,
             incarnation: join_response.incarnation,
             is_only_voter: Some(false),
+            has_checked_member_versions: true,
             fixed_address,
         };
         let node = self.start_node(state.clone(), ports, None).await?;

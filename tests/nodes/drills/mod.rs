@@ -22,7 +22,6 @@ const ALL_DRILLS: &[&[harness::Drill]] = &[
     nodes::DRILLS,
     outcomes::DRILLS,
     outcomes::pages::DRILLS,
-    crate::membership::versions::drills::DRILLS,
     notifications::DRILLS,
     backups::DRILLS,
     outcomes::card_wear::DRILLS,

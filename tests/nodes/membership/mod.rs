@@ -8,4 +8,4 @@ mod long_shutdown;
 mod object_writer;
 mod outage;
 mod prerequisites;
-pub(crate) mod versions;
+mod versions;

@@ -1,15 +1,9 @@
 //! Agents of an older and the current version in one cluster, as during a rolling upgrade.
 //!
 //! `BRAMBLE_OLD_BIN` is an agent that `hack/old-agent` has built, by default from the newest release.
-//!
-//! `hack/old-agent 7f0586f` builds the oldest commit with which the agent has to be compatible. It has no
-//! backups, and does not report which format of the Raft log it supports. The tests of the store's `wire`
-//! module contain data that such agents have written, and need no older agent.
-//!
-//! Older agents do not report what they have applied, so this test cannot use `wait_until_caught_up`.
 
 mod answers;
-pub(crate) mod drills;
+mod outdated;
 mod settings;
 mod workloads;
 
@@ -19,7 +13,6 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
 
 use super::object_writer::ObjectWriter;
-use crate::state::certificates::wait_for_strictly_valid_certificates;
 
 fn old_agent_path() -> PathBuf {
     std::env::var_os("BRAMBLE_OLD_BIN").expect("BRAMBLE_OLD_BIN names an older agent").into()
@@ -29,20 +22,21 @@ fn upgrade_agent(cluster: &TestCluster, node: usize) {
     install_agent(cluster, node, &tests::agent_path());
 }
 
-/// Installs an agent on a node, and restarts the node's agent.
-fn install_agent(cluster: &TestCluster, node: usize, agent: &Path) {
+/// Makes a node run another program as its agent. Returns the program's path on the node.
+fn replace_agent_file(cluster: &TestCluster, node: usize, agent: &Path) -> String {
     let path = cluster.run(node, "mktemp /root/bramble.XXXXXX").trim().to_owned();
     std::fs::copy(agent, cluster.host_directory().join(format!("n{node}/disk{path}")))
         .expect("the agent can be copied");
     cluster.run(node, &format!("mount --bind {path} /usr/lib/bramble/bramble"));
     cluster.run_node_actions(node, "--restart-agent");
-    cluster.wait_for_success(node, &format!("cmp /proc/$(cat /run/agent.pid)/exe {path}"));
-    cluster.wait_for_healthy_agent(node);
+    path
 }
 
-/// False for the oldest agents.
-fn has_backup_command(cluster: &TestCluster, node: usize) -> bool {
-    cluster.run(node, "kube-config --help").contains("\n  backup ")
+/// Installs an agent on a node, and restarts the node's agent.
+fn install_agent(cluster: &TestCluster, node: usize, agent: &Path) {
+    let path = replace_agent_file(cluster, node, agent);
+    cluster.wait_for_success(node, &format!("cmp /proc/$(cat /run/agent.pid)/exe {path}"));
+    cluster.wait_for_healthy_agent(node);
 }
 
 /// Restarts the leader's agent until `node` is the leader.
@@ -51,15 +45,6 @@ fn make_leader(cluster: &TestCluster, node: usize) {
         let leader = cluster.wait_for_leader(node);
         if leader == node {
             return;
-        }
-        // The oldest agents do not transfer leadership before they end, and would lead again if they were back before
-        // the others have elected a leader. A frozen agent stays away until then.
-        if !has_backup_command(cluster, leader) {
-            cluster.run(leader, "kill -STOP $(cat /run/agent.pid)");
-            cluster.wait_for_agent(node, "knows another leader", |info| {
-                info.leader.as_ref().is_some_and(|name| *name != format!("node{leader}"))
-            });
-            cluster.run(leader, "kill -CONT $(cat /run/agent.pid)");
         }
         cluster.run_node_actions(leader, "--restart-agent");
         cluster.wait_for_healthy_agent(leader);
@@ -76,16 +61,9 @@ fn assert_no_write_is_lost(writers: &[ObjectWriter<'_>], situation: &str) {
     }
 }
 
-/// The newest log format that all members support, according to a node's log.
-fn supported_log_format(cluster: &TestCluster, node: usize) -> Option<String> {
-    let log = std::fs::read_to_string(cluster.host_directory().join(format!("n{node}.log"))).ok()?;
-    let line = log.lines().rfind(|line| line.contains("all members understand this format"))?;
-    line.split_once("format=").map(|(_, format)| format.trim().to_owned())
-}
-
 #[test]
-#[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --full"]
-fn rolling_upgrade_loses_no_writes() {
+#[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --release"]
+fn rolling_upgrade_and_rollback_lose_no_writes() {
     let cluster = &TestCluster::start("versions", &format!("--nodes 3 --bin {}", old_agent_path().display()));
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
@@ -93,42 +71,30 @@ fn rolling_upgrade_loses_no_writes() {
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=3");
     cluster.wait_for_deployment("web", 3);
     let old_workloads = workloads::start_workloads(cluster);
-    let has_backup = has_backup_command(cluster, 3);
-    if has_backup {
-        cluster.run(3, "kube-config backup /root/old.backup");
-    }
+    cluster.run(3, "kube-config backup /root/old.backup");
     let writers = [1, 2, 3].map(|node| ObjectWriter::start(cluster, "upgrade", node));
     assert_no_write_is_lost(&writers, "before");
-    // The oldest agents do not report which log format they support.
-    let old_format = supported_log_format(cluster, 1).unwrap_or_else(|| "0".to_owned());
 
     for node in 1..=3 {
         upgrade_agent(cluster, node);
         make_leader(cluster, node);
         assert_no_write_is_lost(&writers, &format!("nodes 1 to {node} are new, node {node} leads"));
         if node < 3 {
-            assert_eq!(supported_log_format(cluster, node).as_ref(), Some(&old_format), "node 3 is old");
             make_leader(cluster, 3);
             assert_no_write_is_lost(&writers, &format!("nodes 1 to {node} are new, the old node 3 leads"));
         }
     }
-    cluster.wait_until("all nodes use the newest log format", |cluster| {
-        (1..=3).all(|node| supported_log_format(cluster, node).as_deref() == Some("1")).then_some(())
-    });
-    for node in 1..=3 {
-        make_leader(cluster, node);
-        assert_no_write_is_lost(&writers, &format!("all are new, node {node} leads"));
+    install_agent(cluster, 3, &old_agent_path());
+    for leader in [3, 1] {
+        make_leader(cluster, leader);
+        assert_no_write_is_lost(&writers, &format!("node 3 is rolled back, node {leader} leads"));
     }
-    // The oldest agents issued certificates that strict clients refuse, so these have to be replaced.
-    for node in 1..=3 {
-        wait_for_strictly_valid_certificates(cluster, node);
-    }
+    upgrade_agent(cluster, 3);
+    assert_no_write_is_lost(&writers, "all are new");
     writers.iter().for_each(ObjectWriter::stop);
     cluster.wait_for_deployment("web", 3);
     workloads::assert_workloads_are_unchanged(cluster, &old_workloads);
-    if has_backup {
-        restore_old_backup(cluster);
-    }
+    restore_old_backup(cluster);
 }
 
 /// Returns all nodes to the state in a backup that an older agent has created on node 3.

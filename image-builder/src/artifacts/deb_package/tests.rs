@@ -102,6 +102,22 @@ fn maintainer_scripts_are_valid_shell() {
     }
 }
 
+#[test]
+fn package_refuses_to_replace_a_running_outdated_agent() {
+    let (_, script) = MAINTAINER_SCRIPTS.iter().find(|(name, _)| *name == "preinst").unwrap();
+    for (is_running, is_supported, is_refused) in
+        [(true, false, true), (true, true, false), (false, false, false)]
+    {
+        let script = script
+            .replace("systemctl --quiet", &is_running.to_string())
+            .replace("kube-config change-ranges", &is_supported.to_string())
+            .replace("/usr/local/", "/nonexistent/");
+        let output = Command::new("sh").args(["-c", &script, "preinst", "upgrade"]).output().unwrap();
+        let has_message = String::from_utf8_lossy(&output.stderr).contains("too old for a rolling upgrade");
+        assert_eq!((!output.status.success(), has_message), (is_refused, is_refused), "{output:?}");
+    }
+}
+
 /// Runs `postrm` as dpkg does, with the system's directories below `root`.
 fn run_postrm(root: &Path, action: &str) {
     let (_, script) = MAINTAINER_SCRIPTS.iter().find(|(name, _)| *name == "postrm").unwrap();

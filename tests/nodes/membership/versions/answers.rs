@@ -1,9 +1,9 @@
 //! Records what a cluster answers, upgrades it, replaces all pods, and compares the answers.
+//!
+//! An answer may change only with an upgrade step in `CHANGELOG.md`. No step there concerns these answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_socket::{ListedProblem, ProblemList};
-use machine_monitor::{ProblemKind, RemedyAction};
 use serde_json::{Value, json};
 use tests::TestCluster;
 use tests::pods::apply_manifest;
@@ -30,7 +30,6 @@ const SITES: &str = r#"
 const HOSTS: &str = "bramble nginx traefik exact.bramble exact.traefik a.all.nginx a.all.traefik rewrite redirect closed password other";
 const PATHS: &str = "/ /api /api/ /api-docs /app /apple /API /x/../app";
 const PAGES: &str = "/ /api/status /metrics /healthz /raft /login /nodes/node2 /nodes/other /other";
-/// An older agent lacks some of these commands.
 const COMMANDS: [&str; 11] = [
     "info",
     "volume ls",
@@ -44,11 +43,6 @@ const COMMANDS: [&str; 11] = [
     "address-pool",
     "token",
 ];
-/// The exit status of a command that the agent lacks.
-const USAGE_ERROR_CODE: i32 = 2;
-/// The problems with which an upgrade reports a change.
-const CHANGES: [ProblemKind; 3] =
-    [ProblemKind::PathMatchingChanged, ProblemKind::HostNameRefused, ProblemKind::LimitRangeRefusesPods];
 
 #[derive(Default)]
 struct ClusterAnswers {
@@ -79,9 +73,8 @@ impl ClusterAnswers {
             .into_iter()
             .chain(["curl -s --noproxy '*' localhost:8080/api/status".to_owned()])
             .filter_map(|command| {
-                let output = cluster.try_run(1, &command);
-                let document = serde_json::from_str(&output.stdout).ok()?;
-                (output.code != USAGE_ERROR_CODE).then_some((command, document))
+                let document = serde_json::from_str(&cluster.try_run(1, &command).stdout).ok()?;
+                Some((command, document))
             });
         Self { lines, documents: documents.collect() }
     }
@@ -116,21 +109,6 @@ fn add_changed_fields(path: &str, old: &Value, new: &Value, changes: &mut Vec<St
     }
 }
 
-fn list_reported_changes(cluster: &TestCluster) -> Vec<ListedProblem> {
-    let list: ProblemList = cluster.wait_until("the list of problems is complete", |cluster| {
-        let mut info: Value =
-            serde_json::from_str(&cluster.try_run(1, "kube-config info --json").stdout).ok()?;
-        serde_json::from_value(info["clusterProblems"].take())
-            .ok()
-            .filter(|list: &ProblemList| list.is_complete)
-    });
-    list.problems
-        .into_iter()
-        .filter(|problem| CHANGES.iter().any(|kind| kind.reason() == problem.key.reason))
-        .collect()
-}
-
-/// Does not wait until the nodes have caught up, which f4480a1e cannot tell. The callers wait for the answers.
 fn wait_for_applications(cluster: &TestCluster) {
     for name in ["front", "back"] {
         cluster.wait_for_deployment(name, 2);
@@ -139,16 +117,12 @@ fn wait_for_applications(cluster: &TestCluster) {
 }
 
 #[test]
-#[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --full"]
-fn upgrade_changes_no_answer_without_naming_the_way_back() {
+#[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --release"]
+fn upgrade_changes_no_answer() {
     let cluster = &TestCluster::start("answers", &format!("--nodes 3 --bin {}", old_agent_path().display()));
     cluster.wait_for_three_voters(1);
-    // Versions before a33e4d3e lack this Service, and accept containers that have no limit for the ratio.
-    let has_known_changes = cluster.try_run(1, "kubectl -n kube-system get service kube-dns").code != 0;
-    let mut bounds = json!({"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}});
-    if !has_known_changes {
-        bounds["default"] = json!({"cpu": "300m"});
-    }
+    let bounds =
+        json!({"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}, "default": {"cpu": "300m"}});
     let objects = json!([
         {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "ratio"}, "spec": {"limits": [bounds]}},
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
@@ -167,29 +141,14 @@ fn upgrade_changes_no_answer_without_naming_the_way_back() {
     });
     let recorded = old_answers.documents.keys();
     println!("recorded {} lines, and {recorded:?}", old_answers.lines.len());
-    let has_all_commands = recorded.len() == COMMANDS.len() + 1;
-    assert!(has_known_changes || has_all_commands, "a command or the status page has printed no JSON");
+    assert_eq!(recorded.len(), COMMANDS.len() + 1, "a command or the status page has printed no JSON");
 
     (1..=3).for_each(|node| upgrade_agent(cluster, node));
     make_leader(cluster, 1);
-    if has_known_changes {
-        let problems = cluster.wait_until_ok("each change is a problem", |cluster| {
-            let changes = old_answers.list_changes(&ClusterAnswers::read(cluster));
-            let problems = list_reported_changes(cluster);
-            println!("changed answers: {changes:?}");
-            if problems.len() == CHANGES.len() { Ok(problems) } else { Err(format!("{problems:#?}")) }
-        });
-        for step in problems.iter().flat_map(|problem| &problem.remedy.steps) {
-            if let Some(RemedyAction::Run(command)) = &step.action {
-                cluster.run(1, &command.to_string());
-            }
-        }
-    }
     cluster.run(1, "kubectl delete pods --all --timeout=180s");
     wait_for_applications(cluster);
-    cluster.wait_until_ok("the answers are those of the old version, and no change is listed", |cluster| {
-        let mut changes = old_answers.list_changes(&ClusterAnswers::read(cluster));
-        changes.extend(list_reported_changes(cluster).into_iter().map(|problem| problem.id));
+    cluster.wait_until_ok("the answers are those of the old version", |cluster| {
+        let changes = old_answers.list_changes(&ClusterAnswers::read(cluster));
         if changes.is_empty() { Ok(()) } else { Err(format!("{changes:#?}")) }
     });
 }

@@ -69,7 +69,5 @@ pub(super) fn start_workloads(cluster: &TestCluster) -> String {
 }
 
 pub(super) fn assert_workloads_are_unchanged(cluster: &TestCluster, old_state: &str) {
-    // Older agents also list the manual Job as active.
-    wait_for_one_active_run(cluster);
     assert_eq!(describe_workloads(cluster), old_state, "the upgrade restarts no pod and starts no Job");
 }

@@ -84,6 +84,7 @@ mod tests {
             first: true,
             incarnation: 0,
             is_only_voter: None,
+            has_checked_member_versions: true,
             fixed_address: None,
         }
     }

@@ -69,6 +69,7 @@ pub fn prepare_new_cluster(
         first: true,
         incarnation: 0,
         is_only_voter: Some(true),
+        has_checked_member_versions: true,
         fixed_address: config.fixed_address,
     };
     Ok((

@@ -9,12 +9,13 @@ use anyhow::{Context, Result, bail, ensure};
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
 use cluster::join::{
     self, CHANNEL_BINDING_LENGTH, JoinResponse, JoinToken, ProofSide, ServerProof, SignedJoinRequest,
     TLS_EXPORTER_LABEL,
 };
 use cluster::pki;
-use http::Request;
+use http::{Request, Response, StatusCode};
 use rustls::pki_types::ServerName;
 use tcp_connections::{HttpConnection, HttpFetchError, HttpResponseLimits};
 use tokio::net::TcpStream;
@@ -22,6 +23,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
+use crate::peers::outdated_agents::OutdatedAgentError;
 
 /// Timeout of each step: connect, handshake, request and response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -67,6 +69,18 @@ impl JoinClient {
         Ok(Self { connection, channel_binding, local_address, server_address: host })
     }
 
+    /// An outdated leader lacks the route for address ranges. Other leaders ask for a certificate there.
+    pub async fn ensure_leader_is_supported(&mut self) -> Result<()> {
+        let request = Request::get(format!("{MEMBERSHIP_API_PREFIX}ranges")).body(Body::empty())?;
+        let response = self.fetch(request).await?;
+        // Other web servers also answer 404, but with another text.
+        if response.status() == StatusCode::NOT_FOUND && response.body().starts_with(b"no such path") {
+            let error = OutdatedAgentError::Cluster(self.server_address);
+            bail!(CommandErrorCode::JoinRefused.with_message(error.to_string()));
+        }
+        Ok(())
+    }
+
     /// Verifies that the server knows the secret.
     pub async fn verify_server(&mut self, token: &JoinToken) -> Result<()> {
         let path = format!("{MEMBERSHIP_API_PREFIX}join?token={}", token.id);
@@ -101,10 +115,10 @@ impl JoinClient {
         Ok(serde_json::from_slice(&self.send_request(request).await?)?)
     }
 
-    async fn send_request(&mut self, mut request: Request<Body>) -> Result<Vec<u8>> {
+    async fn fetch(&mut self, mut request: Request<Body>) -> Result<Response<Bytes>> {
         request.headers_mut().insert(http::header::HOST, pki::API_SERVER_DNS_NAME.parse()?);
         let host = self.server_address;
-        let response = self.connection.fetch(request, RESPONSE_LIMITS).await.map_err(|error| {
+        self.connection.fetch(request, RESPONSE_LIMITS).await.map_err(|error| {
             let context = match error {
                 HttpFetchError::TimedOut(_) => format!("{host} does not answer"),
                 HttpFetchError::NoResponse(_) => format!("the host at {host} is not a Bramble master"),
@@ -113,8 +127,12 @@ impl JoinClient {
                 }
             };
             anyhow::Error::new(error).context(context)
-        })?;
-        let (head, body) = response.into_parts();
+        })
+    }
+
+    async fn send_request(&mut self, request: Request<Body>) -> Result<Vec<u8>> {
+        let host = self.server_address;
+        let (head, body) = self.fetch(request).await?.into_parts();
         if !head.status.is_success() {
             let text: String =
                 String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(300).collect();

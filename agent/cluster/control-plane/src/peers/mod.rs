@@ -11,6 +11,7 @@ pub mod member_discovery;
 pub mod member_stream;
 pub mod node_client;
 pub mod node_stream;
+pub mod outdated_agents;
 pub mod prioritized_runtime;
 pub mod raft_status;
 pub mod raft_transport;

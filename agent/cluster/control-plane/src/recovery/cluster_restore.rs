@@ -91,6 +91,7 @@ pub fn install_backup(
         first: true,
         incarnation,
         is_only_voter: Some(true),
+        has_checked_member_versions: true,
         fixed_address: node.fixed_address,
     };
     files.save_state(&state)?;

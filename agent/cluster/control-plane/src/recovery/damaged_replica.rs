@@ -272,6 +272,7 @@ mod tests {
             first: true,
             incarnation: 5,
             is_only_voter: Some(is_only_voter),
+            has_checked_member_versions: true,
             fixed_address: None,
         };
         files.save_state(&state).unwrap();

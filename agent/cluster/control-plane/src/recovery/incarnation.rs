@@ -202,6 +202,7 @@ fn state_in_successor(
         incarnation,
         first: false,
         is_only_voter: Some(false),
+        has_checked_member_versions: true,
         ..state.clone()
     })
 }
@@ -244,6 +245,7 @@ mod tests {
             first: true,
             incarnation: 0,
             is_only_voter: Some(true),
+            has_checked_member_versions: true,
             fixed_address: None,
         };
         let restored_members = vec![member("new", 7, "key-new"), member("b", 8, "key-b")];

@@ -104,6 +104,9 @@ pub struct NodeMembershipState {
     pub is_only_voter: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_address: Option<FixedAddress>,
+    /// False until the first start after an upgrade has found no [outdated agent](crate::peers::outdated_agents).
+    #[serde(default)]
+    pub has_checked_member_versions: bool,
 }
 
 /// An address that the node keeps while no interface has it, such as one from `--address`.
