@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use agent_socket::{VolumeList, VolumeSummary};
+use agent_socket::{BackupSnapshot, VolumeList, VolumeSummary};
 use api_client::node::is_node_ready;
 use api_client::pod::is_pod_ready;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod};
@@ -12,6 +12,7 @@ use serde_json::Value;
 use tests::TestCluster;
 
 use crate::lan_server::{LanServer, lan_address};
+use crate::state::settings::read_page_status;
 
 /// The claims of `record-volumes`. Each has a Deployment of the same name.
 const CLAIMS: [&str; 2] = ["moved", "unmoved"];
@@ -45,11 +46,74 @@ fn volumes_of_a33e4d3e_continue_their_histories() {
 
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
-fn nightly_backup_of_a33e4d3e_is_restored_with_its_recovery_key() {
-    let cluster = &start_fixture_nodes("old-backups", "a33e4d3e-backups", 1);
+fn nightly_backups_are_restored_with_their_recovery_keys() {
+    check_restore(&start_fixture_nodes("old-backups", "a33e4d3e-backups", 1));
+    check_restore(&start_fixture_nodes("save-25db34d3", "25db34d3-backups", 1));
+}
+
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
+fn node_of_25db34d3_keeps_its_settings_certificates_backups_and_deleted_volume() {
+    let cluster = &boot_fixture("settings-25db34d3", "25db34d3-settings", 1);
+    // The stored problems and the settings name a kind of problem that this version lacks.
+    cluster.wait_for_success(1, "kube-config info --json | grep PathMatchingChanged");
+    let recorded_settings =
+        serde_json::from_str(&read_recorded_file(cluster, "settings.json")).expect("JSON");
+    assert_contains_fields(&cluster.kubectl_get("clustersettings cluster")["spec"], &recorded_settings);
+    let cluster_address = recorded_settings["clusterAddress"].as_str().expect("an address");
+    assert_eq!(read_page_status(cluster, cluster_address), "401");
+    check_home_certificates(cluster);
+    check_deleted_volume_returns(cluster);
+    check_backups_continue_their_history(cluster);
+    cluster.run(1, "kube-config unmute reported/Ingress/default/shop/PathMatchingChanged");
+    check_agent_log(cluster, 1);
+}
+
+fn read_recorded_file(cluster: &TestCluster, name: &str) -> String {
+    std::fs::read_to_string(cluster.host_directory().join(name)).expect("a fixture")
+}
+
+/// The site's certificate is renewed a year after the recording, so only its issuer is checked.
+fn check_home_certificates(cluster: &TestCluster) {
+    let home_ca = read_recorded_file(cluster, "home-ca.pem");
+    cluster.wait_for_stdout(1, "kube-config certificates home-ca --print", &home_ca);
+    cluster.write_file("home-ca.pem", &home_ca);
+    let address = cluster.node_address(1);
+    let options = format!("--noproxy '*' --cacert home-ca.pem --resolve shop.home.arpa:443:{address}");
+    cluster.wait_for_success(1, &format!("curl -sS {options} https://shop.home.arpa/"));
+}
+
+fn check_deleted_volume_returns(cluster: &TestCluster) {
+    cluster.wait_for_success(1, "kube-config volume ls | grep default/deleted");
+    cluster.run(1, "kube-config volume undelete default/deleted");
+    let manifest = include_str!("../../compatibility/fixtures/node/volumes.yaml");
+    tests::pods::apply_manifest(cluster, &manifest.replace("NAME", "deleted"));
+    check_recorded_files(cluster, "deleted", "deployment/deleted");
+}
+
+fn check_backups_continue_their_history(cluster: &TestCluster) {
+    let _server = start_recorded_repository(cluster);
+    cluster.run(1, "kube-config auto-backup run");
+    let key = cluster.run(1, "kube-config auto-backup key | grep ^export");
+    assert!(read_recorded_file(cluster, "recovery-key.txt").contains(&key), "{key}");
+    let listed = cluster.run(1, "kube-config auto-backup ls --json");
+    let mut list: Value = serde_json::from_str(&listed).expect("JSON");
+    let snapshots: Vec<BackupSnapshot> = serde_json::from_value(list["snapshots"].take()).expect("a list");
+    let histories: Vec<_> = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.claim == "default/deleted")
+        .map(|snapshot| &snapshot.lineage.as_ref().expect("a lineage").history)
+        .collect();
+    assert!(histories.len() >= 2 && histories.iter().all(|history| *history == histories[0]), "{listed}");
+}
+
+fn start_recorded_repository(cluster: &TestCluster) -> LanServer {
     let nas = format!("{}:8000", lan_address(cluster));
-    let _server =
-        LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
+    LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas)
+}
+
+fn check_restore(cluster: &TestCluster) {
+    let _server = start_recorded_repository(cluster);
     cluster.wait_for_agent_without_role(1);
     for name in ["empty.image.tar", "recovery-key.txt"] {
         std::fs::copy(cluster.host_directory().join(name), cluster.working_dir_on_host(1).join(name))
@@ -153,10 +217,10 @@ fn age_of_copy_on_node1(volume: &VolumeSummary) -> Option<u64> {
 
 /// Compares the names, contents, owners, permissions, times and links of the files with those before the power cut.
 fn check_recorded_files(cluster: &TestCluster, claim: &str, pod: &str) {
-    let recorded = std::fs::read_to_string(cluster.host_directory().join(format!("{claim}.txt")));
+    let recorded = read_recorded_file(cluster, &format!("{claim}.txt"));
     let listed =
         cluster.wait_for_success(1, &format!("kubectl exec {pod} -- /busybox sh -c 'eval \"$LIST_FILES\"'"));
-    assert_eq!(listed, recorded.expect("a fixture"), "This breaks the compatibility promise");
+    assert_eq!(listed, recorded, "This breaks the compatibility promise");
 }
 
 fn check_container_restarts_with_its_volumes(cluster: &TestCluster) {
@@ -176,7 +240,7 @@ fn check_failed_container_is_remembered(cluster: &TestCluster) {
 
 /// Compares the list with that of the older agent, and looks at each image from a new container.
 fn check_images(cluster: &TestCluster) {
-    let recorded = std::fs::read_to_string(cluster.host_directory().join("images.json")).expect("a fixture");
+    let recorded = read_recorded_file(cluster, "images.json");
     let listed = cluster.run(1, "kube-config image ls --json");
     let parse = |text: &str| serde_json::from_str::<Value>(text).expect("JSON");
     assert_contains_fields(&parse(&listed), &parse(&recorded));
