@@ -112,6 +112,7 @@ fn backups_continue_after_power_cuts() {
 }
 
 #[test]
+#[ignore = "slow: hack/test --release"]
 fn failures_are_problems_until_a_backup_succeeds() {
     let (cluster, disk, _) = start_site("backup-faults");
     let cluster = &cluster;

@@ -1,4 +1,4 @@
-//! The weekly check on a REST server that is damaged, full, append-only, or counts its requests.
+//! The schedule, and the weekly check on a REST server that is damaged, full, append-only, or counts its requests.
 
 use tests::TestCluster;
 
@@ -37,6 +37,25 @@ fn run_on_server(cluster: &TestCluster, script: &str) -> String {
 
 fn run_stock_restic(cluster: &TestCluster, arguments: &str) -> String {
     cluster.run(1, &format!("eval \"$(kube-config auto-backup key)\"; restic --no-cache {arguments}"))
+}
+
+#[test]
+fn schedule_saves_changed_files() {
+    let cluster = &start_site("backup-schedule", "true");
+    let _server = start_server(cluster, "");
+    cluster.run(1, &enable_command(cluster, "http"));
+    // Unlike the list of backups, the status needs no run of restic.
+    let read_time = || {
+        let status = cluster.run(1, "kube-config auto-backup --json");
+        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+        status["backups"]["claims"][0]["savedAt"].as_i64()
+    };
+    let first_time = cluster.wait_until("the site has its first backup", |_| read_time());
+    cluster.run(1, &format!("cd {SITE_FILES} && echo changed >index.html"));
+    cluster.run(1, "kube-config auto-backup enable --at $(date -d 70sec +%R)");
+    cluster.wait_until("the site has a later backup", |_| read_time().filter(|time| *time > first_time));
+    let command = "dump latest --tag claim=default/site default/site/index.html";
+    assert_eq!(run_stock_restic(cluster, command), "changed\n");
 }
 
 #[test]
