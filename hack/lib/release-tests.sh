@@ -125,12 +125,18 @@ run_part_x86_cards() {
   test_part x86-cards
 }
 
+# Builds as hack/release does. With Clippy's driver, cargo would build the program a second time there.
+build_release_agent() (
+  unset RUSTC_WORKSPACE_WRAPPER
+  run_cargo build -q --locked --profile release -p bramble --bin bramble
+)
+
 # A release build optimizes the whole program on one core for most of its time, so two builds run at once. The builds for ARM
 # share a directory, which cargo locks.
 run_part_builds() {
   local native_pid status=0
   step "builds: the release builds for this machine and for ARM"
-  (unset RUSTC_WORKSPACE_WRAPPER && run_cargo build -q --locked --profile release -p bramble --bin bramble) &
+  build_release_agent &
   native_pid=$!
   hack/image rpi-3 rpi-2 --programs-only || status=$?
   wait "$native_pid"
@@ -140,7 +146,8 @@ run_part_builds() {
 run_part_under_load() {
   test_part under-load
   step "under-load: hack/bench pressure, with a release build"
-  hack/bench pressure
+  build_release_agent
+  hack/bench pressure --bin "$(target_dir release)/bramble"
 }
 
 run_part_pi_cards() {
