@@ -188,8 +188,8 @@ fn x86_cluster_survives_a_lost_and_a_bad_connection() -> Result<()> {
     worker.power_on()?;
     println!("a shell after {:?}", master.wait_for_shell()?);
     worker.wait_for_shell()?;
-    master.wait_for_output(&command_to_find_ready_node("node1"), "node1", 6 * MINUTE)?;
-    let result = master.wait_for_output(&command_to_find_ready_node("node2"), "node2", 6 * MINUTE);
+    master.wait_for_output(&command_to_find_ready_node("node1"), "node1", WAIT_TIMEOUT)?;
+    let result = master.wait_for_output(&command_to_find_ready_node("node2"), "node2", WAIT_TIMEOUT);
     with_output_on_error(result, &mut worker, "cat /boot/bramble-errors.txt; kube-config info; ip -br addr")?;
     check_addresses_and_names(&mut worker)?;
     check_lost_connection(&switch, &mut master, &mut worker)?;
@@ -199,9 +199,9 @@ fn x86_cluster_survives_a_lost_and_a_bad_connection() -> Result<()> {
 
 /// Checks the configured addresses, and that mDNS resolves names without a DNS server.
 fn check_addresses_and_names(worker: &mut Guest) -> Result<()> {
-    worker.run_successfully("ping -c 3 fd09::1", MINUTE)?;
+    worker.run_successfully("ping -c 3 fd09::1", WAIT_TIMEOUT)?;
     for (name, address) in [("node1.local", "10.9.0.1"), ("bramble.local", "10.9.0.")] {
-        worker.wait_for_output(&format!("getent ahostsv4 {name}"), address, MINUTE)?;
+        worker.wait_for_output(&format!("getent ahostsv4 {name}"), address, WAIT_TIMEOUT)?;
     }
     Ok(())
 }
@@ -211,20 +211,20 @@ fn check_lost_connection(switch: &VirtualSwitch, master: &mut Guest, worker: &mu
     let find_not_ready_node = "kubectl get node node2 --no-headers | grep -w NotReady";
     master.wait_for_output(find_not_ready_node, "node2", Duration::from_secs(90))?;
     switch.set_disconnected(false);
-    master.wait_for_output(&command_to_find_ready_node("node2"), "node2", 3 * MINUTE)?;
-    worker.wait_for_output("kube-config info", "leader: node1", 3 * MINUTE)?;
+    master.wait_for_output(&command_to_find_ready_node("node2"), "node2", WAIT_TIMEOUT)?;
+    worker.wait_for_output("kube-config info", "leader: node1", WAIT_TIMEOUT)?;
     Ok(())
 }
 
 /// Without a kubeconfig, kubectl prints what is missing. With the master's kubeconfig, it works on every
 /// node.
 fn check_kubectl_on_worker(master: &mut Guest, worker: &mut Guest) -> Result<()> {
-    let output = worker.run_command("kubectl get nodes", MINUTE)?;
+    let output = worker.run_command("kubectl get nodes", WAIT_TIMEOUT)?;
     assert!(output.code != 0 && output.text.contains("no kubeconfig"), "{}", output.text);
-    let kubeconfig = master.run_successfully("cat /var/lib/bramble/kubeconfig", MINUTE)?;
-    worker.run_successfully("mkdir -p /root/.kube", MINUTE)?;
+    let kubeconfig = master.run_successfully("cat /var/lib/bramble/kubeconfig", WAIT_TIMEOUT)?;
+    worker.run_successfully("mkdir -p /root/.kube", WAIT_TIMEOUT)?;
     worker.write_file("/root/.kube/config", &kubeconfig)?;
-    worker.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, MINUTE)?;
+    worker.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, WAIT_TIMEOUT)?;
     Ok(())
 }
 
@@ -239,11 +239,11 @@ fn check_bad_connection(switch: &VirtualSwitch, master: &mut Guest, worker: &mut
     for number in 0..3 {
         worker.run_successfully(
             &format!("kubectl create configmap kept-{number} --from-literal=a=b"),
-            2 * MINUTE,
+            WAIT_TIMEOUT,
         )?;
-        master.wait_for_output(&format!("kubectl get configmap kept-{number}"), "kept", MINUTE)?;
+        master.wait_for_output(&format!("kubectl get configmap kept-{number}"), "kept", WAIT_TIMEOUT)?;
     }
-    let states = master.run_successfully("kubectl get nodes --no-headers", MINUTE)?;
+    let states = master.run_successfully("kubectl get nodes --no-headers", WAIT_TIMEOUT)?;
     assert_eq!(states.matches(" Ready ").count(), 2, "{states}");
     assert!(
         switch.lost_frames() > initial_lost_frames + 10,
