@@ -47,9 +47,9 @@ def wait_for_copy() -> None:
     started_at = time.monotonic()
     while time.monotonic() < started_at + 1800:
         time.sleep(1)
-        volume = run_on_node(1, "kubectl", "get", "pv", "-o", "jsonpath={.items[0].metadata.name}")
-        copy = json.loads(run_on_node(1, "kubectl", "get", "--raw", f"/api/v1/nodes/node2/proxy/volumes/{volume}/copy"))
-        if copy and isinstance(copy["kind"], dict) and copy["kind"]["Copy"]["age_seconds"] + 1 < time.monotonic() - started_at:
+        stored = json.loads(run_on_node(1, "kubectl", "get", "--raw", "/api/v1/nodes/node2/proxy/volumes"))
+        copies = [data["kind"]["Copy"] for data in stored if isinstance(data["kind"], dict) and "Copy" in data["kind"]]
+        if any(copy["age_seconds"] + 1 < time.monotonic() - started_at for copy in copies):
             return
     sys.exit("no copy was made within half an hour")
 
