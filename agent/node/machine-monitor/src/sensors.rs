@@ -27,7 +27,7 @@ pub struct PowerAlarm {
 }
 
 /// The health of the disk with the agent's state: an SD card, an eMMC chip or another disk. Unknown values are
-/// `None`. Some of them are left out of the JSON.
+/// `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageHealth {

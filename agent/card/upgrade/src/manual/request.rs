@@ -90,7 +90,7 @@ impl ManualUpgradeOptions {
             nodes: updates,
             backup: None,
             earlier_problems: problems.problems.iter().map(|problem| problem.id.clone()).collect(),
-            earlier_outages: BTreeSet::new(),
+            earlier_outages: None,
             current_node: None,
             deadline: now + MAX_TIME_TO_FIRST_NODE,
             requested_nodes,

@@ -112,7 +112,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
                 record.state.running = Some(RunningUpdate {
                     nodes: updates,
                     backup: Some(backup),
-                    earlier_outages: outages.map(|problem| problem.id.clone()).collect(),
+                    earlier_outages: Some(outages.map(|problem| problem.id.clone()).collect()),
                     earlier_problems: problems.problems.into_iter().map(|problem| problem.id).collect(),
                     current_node: None,
                     deadline: window_start + MAX_TIME_TO_FIRST_NODE,

@@ -40,8 +40,9 @@ impl ApplicationState {
                 && !(problem.is_muted || problem.is_unconfirmed || problem.is_expiring)
         });
         let is_new = |problem: &ListedProblem| !update.earlier_problems.contains(&problem.id);
+        let earlier_outages = update.earlier_outages.as_ref().unwrap_or(&update.earlier_problems);
         let is_new_outage = |problem: &&ListedProblem| {
-            problem.severity == ProblemSeverity::Down && !update.earlier_outages.contains(&problem.id)
+            problem.severity == ProblemSeverity::Down && !earlier_outages.contains(&problem.id)
         };
         if let Some(problem) = problems.clone().find(is_new_outage) {
             return Self::Broken(format!("This problem began during the update: {}.", problem.headline));

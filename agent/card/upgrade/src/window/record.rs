@@ -1,5 +1,5 @@
-//! The ConfigMap with the published window and the state of automatic updates. The next version of the agent finishes the update that
-//! this version begins, so fields are only added, with defaults.
+//! The ConfigMap with the published window and the state of automatic updates. The next version of the agent finishes the
+//! update that this version begins, so fields are only added, with defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,9 +95,9 @@ pub struct RunningUpdate {
     pub backup: Option<UpdateBackup>,
     /// The ids of the problems that existed before the update.
     pub earlier_problems: BTreeSet<String>,
-    /// The ids of the earlier problems with the severity "down".
-    #[serde(default)]
-    pub earlier_outages: BTreeSet<String>,
+    /// The ids of the earlier problems with the severity "down". If a stored update lacks them, all earlier problems count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_outages: Option<BTreeSet<String>>,
     /// The node whose drain began last.
     pub current_node: Option<String>,
     /// No further node is drained after this time. Otherwise, nodes could reboot at noon after a long power cut.
