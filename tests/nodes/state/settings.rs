@@ -217,6 +217,16 @@ fn check_commands(cluster: &TestCluster, repository: &str) {
         cluster.run(1, &patch_command(&json!({"backups": {"enabled": enabled}})));
         wait_for_value(cluster, "/status/inEffect/backups/enabled", enabled);
     }
+    // Content in the format of an earlier command is an edit too, because the object names another Secret.
+    let read_published =
+        "kubectl -n kube-system get secret bramble-backups -o 'jsonpath={.data.*}' | base64 -d";
+    let published = cluster.run(1, read_published);
+    let mut edited: Value = serde_json::from_str(&published).expect("JSON");
+    (edited["source"], edited["is_output"]) = (Value::Null, json!(false));
+    edited["target"]["key"]["RESTIC_PASSWORD"] = json!("other");
+    let patch = json!({"stringData": {"settings.json": edited.to_string()}});
+    cluster.run(1, &format!("kubectl -n kube-system patch secret bramble-backups -p '{patch}'"));
+    cluster.wait_for_stdout(1, read_published, &published);
     assert_eq!(cluster.run(2, "kube-config auto-backup key"), key);
     assert!(key.contains(&cluster.run(2, "kube-config auto-backup disable --yes | grep ^export")));
     assert!(!cluster.run(1, "kubectl -n kube-system get secrets").contains("bramble-backup"));

@@ -11,8 +11,8 @@ mod runs;
 mod settings_section;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 
 use agent_socket::{AutoBackupRequest, AutoBackupResponse, BackupSnapshot, ProgressReporter};
 use api_client::ApiClient;
@@ -29,7 +29,7 @@ use crate::error::{AutoBackupError, Result};
 use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;
 use crate::rules::recovery_key::RecoveryKey;
-use crate::rules::settings::{BackupSettings, PUBLISHED_SECRET_NAME};
+use crate::rules::settings::{BackupSettings, SECRETS};
 
 /// Returns the records of this node's replica whose keys have a prefix.
 pub type StoreLister = Box<dyn Fn(&str) -> Vec<store::KvRecord> + Send>;
@@ -72,7 +72,7 @@ pub struct BackupService {
     /// True after the object ClusterSettings has set a target, whose first backup begins without a delay.
     has_new_target: AtomicBool,
     /// The settings of a command that waits for their publication. The command has opened their target.
-    checked_settings: parking_lot::Mutex<Option<BackupSettings>>,
+    checked_settings: parking_lot::Mutex<Weak<BackupSettings>>,
 }
 
 impl BackupService {
@@ -128,7 +128,7 @@ impl BackupService {
     /// Returns a backup of the state in the format of `kube-config backup`. The settings come from the API, because this
     /// node may have no replica.
     pub(crate) async fn download_state(&self, state: &BackupSnapshot) -> Result<Vec<u8>> {
-        let secret = SettingsSecret::read(&self.create_client().await?, PUBLISHED_SECRET_NAME).await?;
+        let secret = SettingsSecret::read(&self.create_client().await?, SECRETS.published).await?;
         let (settings, id) = (secret.parse::<BackupSettings>(), state.id.clone());
         let target = settings.ok_or(AutoBackupError::Disabled)?.target;
         self.run_restic(&target, move |restic| restic.read_state(&id)).await

@@ -2,15 +2,12 @@
 
 use agent_socket::{NotifyRequest, NotifyStatus};
 use api_client::ApiClient;
-use cluster_settings::{SettingsSecret, change_settings, wait_until_published, write_referenced_secret};
+use cluster_settings::{change_settings, wait_until_published, write_referenced_secret};
 
 use crate::delivery::{send_heartbeat, send_notification};
 use crate::message::Notification;
 use crate::secret_url::SecretUrl;
-use crate::settings::{
-    COMMAND_SECRET_NAME, NotificationDestination, NotificationSettings, NotifyError, PREVIOUS_SECRET_NAME,
-    read_published,
-};
+use crate::settings::{NotificationDestination, NotificationSettings, NotifyError, SECRETS, read_published};
 
 /// A URL is stored only after its server has accepted a request. `failures` lists why the leader cannot send messages.
 pub async fn run_notify_command(
@@ -52,16 +49,15 @@ pub async fn run_notify_command(
         NotifyRequest::Remove => settings = NotificationSettings::default(),
     }
     if settings.is_enabled() {
-        write_referenced_secret(client, COMMAND_SECRET_NAME, &settings.to_entries()).await?;
+        write_referenced_secret(client, SECRETS.command, &settings.to_entries()).await?;
     }
-    settings.source = Some(COMMAND_SECRET_NAME.to_owned());
+    settings.source = Some(SECRETS.command.to_owned());
     change_settings(client, &settings.to_spec()).await?;
     let is_wanted = |found: NotificationSettings| found.to_entries() == settings.to_entries();
     wait_until_published(|| async { read_published(client).await.ok().flatten().is_some_and(is_wanted) })
         .await?;
-    SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.delete().await?;
     if !settings.is_enabled() {
-        SettingsSecret::read(client, COMMAND_SECRET_NAME).await?.delete().await?;
+        SECRETS.delete_values_of_command(client).await?;
     }
     Ok(describe_settings(&settings))
 }

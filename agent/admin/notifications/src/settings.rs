@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use agent_socket::NotificationFormat;
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    NotPublishedError, NotificationsSpec, SectionError, SectionState, SettingsSecret, SettingsSection,
-    SettingsSpec, read_referenced_secret,
+    NotPublishedError, NotificationsSpec, SectionError, SectionSecrets, SectionState, SettingsSecret,
+    SettingsSection, SettingsSpec, read_referenced_secret,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -14,11 +14,11 @@ use serde_json::json;
 use crate::delivery::DeliveryError;
 use crate::secret_url::{InvalidUrlError, SecretUrl};
 
-pub(crate) const PUBLISHED_SECRET_NAME: &str = "bramble-notifications";
-/// The Secret that `kube-config notify` writes. An object that names no Secret, or the published Secret, also selects it.
-pub(crate) const COMMAND_SECRET_NAME: &str = "bramble-notification-urls";
-/// Stored clusters can have the URLs of a command here, while the object turns them off or names other URLs.
-pub(crate) const PREVIOUS_SECRET_NAME: &str = "bramble-notifications-previous";
+pub(crate) const SECRETS: SectionSecrets = SectionSecrets {
+    published: "bramble-notifications",
+    command: "bramble-notification-urls",
+    previous: "bramble-notifications-previous",
+};
 /// Where the store has the published Secret. Nodes read it from their replicas, which works without a leader.
 pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-notifications";
 
@@ -80,7 +80,7 @@ impl NotificationSettings {
 
     pub(crate) fn to_spec(&self) -> SettingsSpec {
         let enabled = self.is_enabled();
-        let secret_name = enabled.then(|| self.source.as_deref().unwrap_or(PUBLISHED_SECRET_NAME).to_owned());
+        let secret_name = enabled.then(|| self.source.as_deref().unwrap_or(SECRETS.published).to_owned());
         SettingsSpec {
             notifications: Some(NotificationsSpec { enabled, secret_name }),
             ..SettingsSpec::default()
@@ -132,6 +132,10 @@ impl SettingsSection for NotificationSection {
         &[SETTINGS_STORE_KEY]
     }
 
+    fn input_secret<'a>(&self, spec: &'a SettingsSpec) -> Option<&'a str> {
+        Some(SECRETS.select(spec.notifications.as_ref()?.secret_name.as_deref()))
+    }
+
     async fn read(&self, client: &ApiClient) -> Result<SectionState, SectionError> {
         let settings = read_published(client).await?;
         let in_effect = settings.as_ref().map(NotificationSettings::to_spec).unwrap_or_default();
@@ -139,17 +143,20 @@ impl SettingsSection for NotificationSection {
     }
 
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError> {
-        let Some(spec) = &spec.notifications else { return Ok(false) };
-        let mut secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
-        let present: NotificationSettings = secret.parse().unwrap_or_default();
-        let source = spec.secret_name.clone().filter(|name| name != PUBLISHED_SECRET_NAME);
-        migrate_urls(client, &secret).await?;
+        let spec = spec.notifications.clone().unwrap_or_default();
+        let to_entries = |stored: NotificationSettings| {
+            (stored.is_enabled() && stored.source.is_none() && !stored.is_output).then(|| stored.to_entries())
+        };
+        let mut secret = SettingsSecret::read(client, SECRETS.published).await?;
+        SECRETS.migrate(client, spec.secret_name.as_deref(), to_entries).await?;
         if !spec.enabled {
             let was_published = secret.exists();
             secret.delete().await?;
             return Ok(was_published);
         }
-        let name = source.as_deref().unwrap_or(COMMAND_SECRET_NAME);
+        let present: NotificationSettings = secret.parse().unwrap_or_default();
+        let source = spec.secret_name.filter(|name| name != SECRETS.published);
+        let name = SECRETS.select(source.as_deref());
         let entries = match read_referenced_secret(client, name).await {
             Err(error) if source.is_none() && error.status_code() == Some(404) => Err(NotifyError::NoUrl)?,
             result => result?,
@@ -163,22 +170,6 @@ impl SettingsSection for NotificationSection {
 
 /// Returns `None` if the Secret is invalid.
 pub(crate) async fn read_published(client: &ApiClient) -> Result<Option<NotificationSettings>, ApiError> {
-    let secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
+    let secret = SettingsSecret::read(client, SECRETS.published).await?;
     Ok(if secret.exists() { secret.parse() } else { Some(NotificationSettings::default()) })
-}
-
-/// Copies the URLs of a command from the Secrets in which the formats up to 25db34d3 have them.
-async fn migrate_urls(client: &ApiClient, published: &SettingsSecret) -> Result<(), ApiError> {
-    let mut secret = SettingsSecret::read(client, COMMAND_SECRET_NAME).await?;
-    let previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.parse();
-    let only_copy = published.parse::<NotificationSettings>().filter(|settings| {
-        settings.is_enabled()
-            && settings.source.is_none()
-            && !settings.is_output
-            && published.is_newer_than(&secret)
-    });
-    match only_copy.or(previous.filter(|_| !secret.exists())) {
-        Some(settings) => secret.write_entries(settings.to_entries()).await,
-        None => Ok(()),
-    }
 }

@@ -240,8 +240,9 @@ impl SettingsController {
 
     fn read_inputs(&self, spec: SettingsSpec, object: &DynamicObject) -> SectionInputs {
         let read_revision = |name| Some(self.kv.get(&format!("{SECRET_KEY_PREFIX}{name}"))?.mod_revision);
+        let secrets = self.sections.iter().filter_map(|section| section.input_secret(&spec));
         SectionInputs {
-            secret_revisions: spec.secret_names().map(read_revision).collect(),
+            secret_revisions: secrets.map(read_revision).collect(),
             command_time: object.annotations().get(COMMAND_TIME_ANNOTATION).cloned(),
             spec,
         }

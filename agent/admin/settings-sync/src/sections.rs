@@ -22,7 +22,7 @@ const UNDONE_EDIT_LIFETIME: Duration = Duration::from_secs(3600);
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct SectionInputs {
     pub spec: SettingsSpec,
-    /// The revisions of the Secrets that the spec names.
+    /// The revisions of the Secrets that the spec selects.
     pub secret_revisions: Vec<Option<Revision>>,
     pub command_time: Option<String>,
 }
@@ -56,7 +56,7 @@ impl SectionAttempts {
         }
     }
 
-    /// The repair of a damaged object is then no edit.
+    /// Keeps the repair of a damaged published object from being reported as an undone edit.
     pub fn forget(&mut self, section: &dyn SettingsSection) {
         self.sections.remove(section.name());
     }

@@ -6,6 +6,7 @@
 mod certificates;
 mod object;
 mod section;
+mod section_secrets;
 mod spec;
 mod validation;
 mod values;
@@ -23,6 +24,7 @@ pub use section::{
     RECORD_NAME, SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection,
     parse_settings_secret, read_referenced_secret,
 };
+pub use section_secrets::SectionSecrets;
 pub use spec::{
     AuditSpec, BackupsSpec, NotificationsSpec, RegistrySpec, SettingsSpec, SharedIngressSpec, StatusPageSpec,
     UpdatesSpec, VolumesSpec,

@@ -30,6 +30,10 @@ pub trait SettingsSection: Send + Sync {
     fn published_object(&self) -> &'static str;
     /// The keys of the store on which the result of `read` depends.
     fn store_keys(&self) -> &'static [&'static str];
+    /// The Secret from which `apply` takes values.
+    fn input_secret<'a>(&self, _spec: &'a SettingsSpec) -> Option<&'a str> {
+        None
+    }
     async fn read(&self, client: &ApiClient) -> Result<SectionState, SectionError>;
     /// Checks and publishes the values of the spec. Returns whether the published values had to be changed.
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError>;
@@ -76,7 +80,7 @@ impl SettingsSecret {
     }
 
     /// A missing Secret is older than any other.
-    pub fn is_newer_than(&self, other: &Self) -> bool {
+    pub(crate) fn is_newer_than(&self, other: &Self) -> bool {
         let revision = |this: &Self| this.secret.as_ref().map(api_client::resource_version_number);
         revision(self) > revision(other)
     }
@@ -93,7 +97,7 @@ impl SettingsSecret {
     }
 
     /// Replaces all entries, as [`Self::write`] does.
-    pub async fn write_entries(
+    pub(crate) async fn write_entries(
         &mut self,
         entries: impl IntoIterator<Item = (String, impl Into<Vec<u8>>)>,
     ) -> Result<(), ApiError> {

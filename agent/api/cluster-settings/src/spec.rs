@@ -111,12 +111,4 @@ impl SettingsSpec {
     pub fn default_time_zone(&self) -> &str {
         self.time_zone.as_deref().unwrap_or("UTC")
     }
-
-    /// The Secrets in `kube-system` that the spec refers to.
-    pub fn secret_names(&self) -> impl Iterator<Item = &String> {
-        let backups = self.backups.iter().map(|backups| &backups.secret_name);
-        let notifications = self.notifications.iter().map(|notifications| &notifications.secret_name);
-        let registries = self.registries.values().map(|registry| &registry.secret_name);
-        backups.chain(notifications).chain(registries).flatten()
-    }
 }

@@ -7,7 +7,7 @@ use agent_socket::{
 };
 use anyhow::{Context, Result};
 use api_client::ApiClient;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::NodeAgent;
 use crate::maintenance::notifier::is_notifier_problem;
@@ -61,7 +61,14 @@ impl NodeAgent {
         let mut settings = self.settings.subscribe();
         while settings.changed().await.is_ok() {
             let Some(earlier_nodes) = self.find_restart_position().await else { continue };
-            sleep(FIRST_RESTART_DELAY + RESTART_INTERVAL * earlier_nodes).await;
+            // All nodes begin their delays again after a further change, so that they keep their distance.
+            if timeout(FIRST_RESTART_DELAY + RESTART_INTERVAL * earlier_nodes, settings.changed())
+                .await
+                .is_ok()
+            {
+                settings.mark_changed();
+                continue;
+            }
             let _change = self.change_lock.lock().await;
             if let Err(error) = self.restart_if_settings_differ().await {
                 tracing::warn!(error = format_args!("{error:#}"), "cannot start node with changed settings");

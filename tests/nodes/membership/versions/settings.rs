@@ -77,6 +77,10 @@ fn settings_keep_working_through_an_upgrade_and_a_rollback() {
     (2..=3).for_each(|node| upgrade_agent(cluster, node));
     assert_eq!(check_everything("all-upgraded", &address), old_spec);
 
+    // The object still has the name of the published Secret.
+    cluster.run(1, "kubectl -n kube-system delete secret bramble-backups");
+    ntfy.wait_for_message(cluster, "An edit of the Secret kube-system/bramble-backups was undone");
+
     // The key and the URL of the old commands outlive the published Secrets.
     for enabled in [false, true] {
         let section = json!({"enabled": enabled});

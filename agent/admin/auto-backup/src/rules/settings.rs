@@ -1,7 +1,7 @@
 //! Where backups go, when they are made, and how many are kept.
 
 use agent_socket::{AutoBackupChanges, BackupRetention};
-use cluster_settings::{BackupsSpec, SettingsSpec};
+use cluster_settings::{BackupsSpec, SectionSecrets, SettingsSpec};
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
@@ -11,13 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::recovery_key::RecoveryKey;
 use crate::error::{AutoBackupError, Result};
 
-/// The Secret in which the leader publishes the [`BackupSettings`].
-pub(crate) const PUBLISHED_SECRET_NAME: &str = "bramble-backups";
-/// The Secret that `kube-config auto-backup enable` writes. An object that names no Secret, or the published Secret, also
-/// selects it.
-pub(crate) const COMMAND_SECRET_NAME: &str = "bramble-backup-target";
-/// Stored clusters can have the recovery key of a command here, while the object turns backups off or names another target.
-pub(crate) const PREVIOUS_SECRET_NAME: &str = "bramble-backups-previous";
+pub(crate) const SECRETS: SectionSecrets = SectionSecrets {
+    published: "bramble-backups",
+    command: "bramble-backup-target",
+    previous: "bramble-backups-previous",
+};
 const DEFAULT_TIME: Time = Time::constant(2, 0, 0, 0);
 const DEFAULT_RETENTION: BackupRetention = BackupRetention { daily: 7, weekly: 4, monthly: 6 };
 
@@ -60,7 +58,7 @@ pub(crate) struct BackupSettings {
 
 impl BackupSettings {
     pub(crate) fn has_key_of_command(&self) -> bool {
-        self.source.as_deref().is_none_or(|name| name == COMMAND_SECRET_NAME)
+        SECRETS.select(self.source.as_deref()) == SECRETS.command
     }
 }
 
@@ -68,7 +66,7 @@ impl BackupSettings {
 pub(crate) fn describe_as_spec(settings: Option<&BackupSettings>) -> SettingsSpec {
     let backups = settings.map(|BackupSettings { target, schedule, source, .. }| BackupsSpec {
         enabled: true,
-        secret_name: Some(source.as_deref().unwrap_or(PUBLISHED_SECRET_NAME).to_owned()),
+        secret_name: Some(source.as_deref().unwrap_or(SECRETS.published).to_owned()),
         node: target.key.local_path().map(|_| target.node.clone()),
         time: Some(schedule.time.strftime("%H:%M").to_string()),
         time_zone: Some(schedule.time_zone.clone()),

@@ -1,11 +1,13 @@
 //! The leader's part of `kube-config auto-backup`.
 
+use std::sync::Arc;
+
 use agent_socket::{
     AutoBackupChanges, AutoBackupRequest, AutoBackupResponse, AutoBackupStatus, ClaimBackupStatus,
     ProgressReporter,
 };
 use api_client::ResourceApi;
-use cluster_settings::{SettingsSecret, parse_settings_secret, read_referenced_secret, wait_until_published};
+use cluster_settings::{parse_settings_secret, read_referenced_secret, wait_until_published};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube_core::ResourceExt;
@@ -20,9 +22,7 @@ use crate::rules::claims::{ClaimDecision, PlannedClaim};
 use crate::rules::failure::FailureCause;
 use crate::rules::record::BackupRecord;
 use crate::rules::recovery_key::{PASSWORD_VARIABLE, RecoveryKey, SSH_HOST_VARIABLE};
-use crate::rules::settings::{
-    BackupSchedule, BackupSettings, BackupTarget, COMMAND_SECRET_NAME, PREVIOUS_SECRET_NAME, describe_as_spec,
-};
+use crate::rules::settings::{BackupSchedule, BackupSettings, BackupTarget, SECRETS, describe_as_spec};
 
 /// Where the store has the Secret with the published settings.
 pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-backups";
@@ -118,21 +118,19 @@ impl BackupService {
         source: Option<String>,
     ) -> Result<()> {
         let client = self.create_client().await?;
-        let source = source.or(Some(COMMAND_SECRET_NAME.to_owned()));
+        let source = source.or(Some(SECRETS.command.to_owned()));
         let mut settings = BackupSettings { target, schedule, source, is_output: true };
-        *self.checked_settings.lock() = Some(settings.clone());
+        let checked = Arc::new(settings.clone());
+        *self.checked_settings.lock() = Arc::downgrade(&checked);
         if settings.has_key_of_command() {
             let variables = settings.target.key.clone().into_variables();
-            cluster_settings::write_referenced_secret(&client, COMMAND_SECRET_NAME, &variables).await?;
+            cluster_settings::write_referenced_secret(&client, SECRETS.command, &variables).await?;
         }
         cluster_settings::change_settings(&client, &describe_as_spec(Some(&settings))).await?;
         let spec = cluster_settings::read_settings(&client).await?;
         settings.schedule = BackupSchedule::from_spec(&spec, Some(&settings.schedule))?;
-        let result =
-            wait_until_published(|| async { self.read_settings().is_ok_and(|found| found == settings) })
-                .await;
-        *self.checked_settings.lock() = None;
-        Ok(result?)
+        Ok(wait_until_published(|| async { self.read_settings().is_ok_and(|found| found == settings) })
+            .await?)
     }
 
     /// A target is stored only after restic has opened it.
@@ -158,7 +156,12 @@ impl BackupService {
                 }
                 // A mistake in a recovery key must not begin a second repository.
                 let may_create = target.key.get(PASSWORD_VARIABLE).is_none();
-                self.open_target(target, present.ok().map(|present| present.target.key), may_create).await?
+                // The new key replaces the command's key, whose backups still open with the same password.
+                let present_key = match present {
+                    Ok(present) => Some(present.target.key),
+                    Err(_) => self.read_key_of_command().await?,
+                };
+                self.open_target(target, present_key, may_create).await?
             }
             None => present?.target,
         };
@@ -193,7 +196,8 @@ impl BackupService {
         if let Some(host_key) = host_key {
             target.key.set_encoded(SSH_HOST_VARIABLE, &host_key);
         }
-        if is_new || present_key.is_none_or(|key| key.describe_target() != target.key.describe_target()) {
+        let is_other = present_key.is_none_or(|key| key.describe_target() != target.key.describe_target());
+        if is_new || is_other || !self.is_enabled() {
             self.forget_results().await?;
         }
         Ok(target)
@@ -209,16 +213,19 @@ impl BackupService {
             Some(settings) if !settings.has_key_of_command() => {
                 return Ok(Some(settings.target.key.to_text()));
             }
-            Some(settings) => settings.target.key,
-            None => match read_referenced_secret(&client, COMMAND_SECRET_NAME).await {
-                Err(error) if error.status_code() == Some(404) => return Ok(None),
-                variables => RecoveryKey::from_variables(variables?, None)?,
-            },
+            Some(settings) => Some(settings.target.key),
+            None => self.read_key_of_command().await?,
         };
-        for name in [PREVIOUS_SECRET_NAME, COMMAND_SECRET_NAME] {
-            SettingsSecret::read(&client, name).await?.delete().await?;
+        SECRETS.delete_values_of_command(&client).await?;
+        Ok(key.map(|key| key.to_text()))
+    }
+
+    /// Returns `None` if the Secret is missing or invalid.
+    async fn read_key_of_command(&self) -> Result<Option<RecoveryKey>> {
+        match read_referenced_secret(&self.create_client().await?, SECRETS.command).await {
+            Err(error) if error.status_code() == Some(404) => Ok(None),
+            variables => Ok(RecoveryKey::from_variables(variables?, None).ok()),
         }
-        Ok(Some(key.to_text()))
     }
 
     pub(super) async fn forget_results(&self) -> Result<()> {

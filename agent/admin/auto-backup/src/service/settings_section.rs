@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use api_client::{ApiClient, ApiError};
+use api_client::ApiClient;
 use cluster_settings::{
     SectionError, SectionState, SettingsSecret, SettingsSection, SettingsSpec, read_referenced_secret,
 };
@@ -13,10 +13,7 @@ use super::commands::SETTINGS_STORE_KEY;
 use super::runs::RECORD_STORE_KEY;
 use crate::error::AutoBackupError;
 use crate::rules::recovery_key::{RecoveryKey, RecoveryKeyError};
-use crate::rules::settings::{
-    BackupSchedule, BackupSettings, BackupTarget, COMMAND_SECRET_NAME, PREVIOUS_SECRET_NAME,
-    PUBLISHED_SECRET_NAME, describe_as_spec,
-};
+use crate::rules::settings::{BackupSchedule, BackupSettings, BackupTarget, SECRETS, describe_as_spec};
 
 #[derive(Debug, thiserror::Error)]
 enum TargetError {
@@ -46,6 +43,10 @@ impl SettingsSection for BackupService {
         &[SETTINGS_STORE_KEY, RECORD_STORE_KEY]
     }
 
+    fn input_secret<'a>(&self, spec: &'a SettingsSpec) -> Option<&'a str> {
+        Some(SECRETS.select(spec.backups.as_ref()?.secret_name.as_deref()))
+    }
+
     async fn read(&self, _client: &ApiClient) -> Result<SectionState, SectionError> {
         let in_effect = match self.read_settings() {
             Ok(settings) => describe_as_spec(Some(&settings)),
@@ -58,13 +59,16 @@ impl SettingsSection for BackupService {
     }
 
     async fn apply(&self, client: &ApiClient, spec: &SettingsSpec) -> Result<bool, SectionError> {
-        let Some(backups) = &spec.backups else { return Ok(false) };
-        let mut secret = SettingsSecret::read(client, PUBLISHED_SECRET_NAME).await?;
+        let backups = spec.backups.clone().unwrap_or_default();
+        let to_entries = |stored: BackupSettings| {
+            (stored.source.is_none() && !stored.is_output).then(|| stored.target.key.into_variables())
+        };
+        let mut secret = SettingsSecret::read(client, SECRETS.published).await?;
+        SECRETS.migrate(client, backups.secret_name.as_deref(), to_entries).await?;
         let present: Option<BackupSettings> = secret.parse();
-        let source = backups.secret_name.clone().filter(|name| name != PUBLISHED_SECRET_NAME);
-        migrate_key(client, &secret).await?;
         if !backups.enabled {
-            if !secret.exists() {
+            // A damaged Secret can have the only copy of a key, so it is deleted only if the owner has turned backups off.
+            if !secret.exists() || (spec.backups.is_none() && present.is_none()) {
                 return Ok(false);
             }
             self.interruption.notify_waiters();
@@ -74,15 +78,16 @@ impl SettingsSection for BackupService {
             return Ok(true);
         }
         let present_target = present.as_ref().map(|present| &present.target);
-        let name = source.as_deref().unwrap_or(COMMAND_SECRET_NAME);
+        let source = backups.secret_name.filter(|name| name != SECRETS.published);
+        let name = SECRETS.select(source.as_deref());
         let variables = match read_referenced_secret(client, name).await {
             Err(error) if source.is_none() && error.status_code() == Some(404) => Err(TargetError::Missing)?,
             result => result?,
         };
         let key = RecoveryKey::from_variables(variables, present_target.map(|target| &target.key))
             .map_err(|error| TargetError::InvalidSecret(name.to_owned(), error))?;
-        let checked = self.checked_settings.lock().clone().filter(|checked| checked.target.key == key);
-        let known = checked.as_ref().or(present.as_ref());
+        let checked = self.checked_settings.lock().upgrade().filter(|checked| checked.target.key == key);
+        let known = checked.as_deref().or(present.as_ref());
         let node = match key.local_path() {
             Some(_) => backups.node.as_deref().ok_or(TargetError::NoNode)?,
             None => known.map_or(self.cluster.own_name(), |known| &known.target.node),
@@ -107,18 +112,5 @@ impl SettingsSection for BackupService {
         }
         secret.write(&wanted).await?;
         Ok(true)
-    }
-}
-
-/// Copies the recovery key of a command from the Secrets in which the formats up to 25db34d3 have it.
-async fn migrate_key(client: &ApiClient, published: &SettingsSecret) -> Result<(), ApiError> {
-    let mut secret = SettingsSecret::read(client, COMMAND_SECRET_NAME).await?;
-    let previous = SettingsSecret::read(client, PREVIOUS_SECRET_NAME).await?.parse();
-    let only_copy = published.parse::<BackupSettings>().filter(|settings| {
-        settings.source.is_none() && !settings.is_output && published.is_newer_than(&secret)
-    });
-    match only_copy.or(previous.filter(|_| !secret.exists())) {
-        Some(settings) => secret.write_entries(settings.target.key.into_variables()).await,
-        None => Ok(()),
     }
 }
