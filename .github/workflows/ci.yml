@@ -29,7 +29,7 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # What .ci/run runs, the check for armv7, and the image of a Pi 3.
+      # What .ci/run runs, and the image of a Pi 3.
       - run: hack/test --ci --card
         env:
           CARGO_INCREMENTAL: 0
