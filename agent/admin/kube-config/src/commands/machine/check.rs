@@ -295,17 +295,17 @@ mod tests {
 
     #[test]
     fn agent_without_leader_is_a_problem() {
-        let agent = |role: &str, leader: Option<&str>, problem: Option<&str>| {
+        let agent = |role: &str, leader: Option<&str>, faults: &[NodeFault]| {
             let info = json!({
                 "version": "", "kubernetes": "", "node": "node1", "role": role, "leader": leader,
-                "voters": ["node1", "node2"], "problem": problem,
+                "voters": ["node1", "node2"], "faults": faults,
             });
             check_agent(&Ok(serde_json::from_value(info).unwrap()), true)[0].status
         };
-        assert_eq!(agent("none", None, None), CheckStatus::Ok);
-        assert_eq!(agent("worker", Some("node2"), None), CheckStatus::Ok);
-        assert_eq!(agent("worker", None, None), CheckStatus::Problem);
-        assert_eq!(agent("worker", Some("node2"), Some("port 10250 is in use")), CheckStatus::Problem);
+        assert_eq!(agent("none", None, &[]), CheckStatus::Ok);
+        assert_eq!(agent("worker", Some("node2"), &[]), CheckStatus::Ok);
+        let fault = agent_socket::no_leader_fault("node1", &["node1".into(), "node2".into()]);
+        assert_eq!(agent("worker", None, &[fault]), CheckStatus::Problem);
     }
 
     #[test]
