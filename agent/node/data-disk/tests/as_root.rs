@@ -308,6 +308,8 @@ fn failed_disk_is_mounted_again_and_a_lost_one_can_be_forgotten() {
         fs::create_dir_all(directory.path().join("containers")).is_err(),
         "earlier versions cannot start"
     );
+    // A node can still have the drop-in that a move up to 25db34d3 has written.
+    machine.shell("mkdir card/units; touch card/units/data-disk.conf");
     execute(DataMove::forget(machine.environment("node1")).unwrap(), usize::MAX);
     assert_eq!(machine.shell("ls -A card/data card/units"), "card/data:\n\ncard/units:");
 }
