@@ -193,8 +193,8 @@ fn new_system_has_no_open_ports_or_passwords() -> Result<()> {
 
 #[test]
 #[ignore = "slow: hack/test --release"]
-fn x86_invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
-    let mut guest = Guest::new("first-boot", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+fn invalid_bramble_toml_is_reported_and_can_be_corrected() -> Result<()> {
+    let mut guest = Guest::new("first-boot", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     guest.card.write_boot_file("bramble.toml", b"hostname = \"node1\"\nrole = \"boss\"\n")?;
     guest.power_on()?;
     guest.wait_for_console_text("line 2: role: ", 5 * MINUTE)?;
