@@ -27,7 +27,7 @@ fn has_root_in(mount_table: &str, data_dir: &Path) -> bool {
     let roots = sys::parse_mountinfo(mount_table).filter(|mount| mount.mount_point == Path::new("/"));
     let options = roots.flat_map(|root| root.superblock_options.split(','));
     let mut upper_dirs = options.filter_map(|option| option.strip_prefix("upperdir="));
-    upper_dirs.any(|directory| Path::new(directory).starts_with(data_dir.join("containers")))
+    upper_dirs.any(|directory| sys::unescape_mount_path(directory).starts_with(data_dir.join("containers")))
 }
 
 #[cfg(test)]
@@ -39,10 +39,10 @@ mod tests {
         let matches = |mount_point: &str, upper_dir: &str| {
             let table =
                 format!("9 1 0:5 / {mount_point} rw - overlay overlay rw,lowerdir=a,upperdir={upper_dir}\n");
-            has_root_in(&table, Path::new("/var/lib/bramble"))
+            has_root_in(&table, Path::new("/my data/bramble"))
         };
-        assert!(matches("/", "/var/lib/bramble/containers/a/upper"));
-        assert!(!matches("/var/lib/bramble/containers/a/rootfs", "/var/lib/bramble/containers/a/upper"));
-        assert!(!matches("/", "/var/lib/bramble-lab/containers/a/upper"));
+        assert!(matches("/", r"/my\040data/bramble/containers/a/upper"));
+        assert!(!matches("/rootfs", r"/my\040data/bramble/containers/a/upper"));
+        assert!(!matches("/", r"/my\040data/bramble-lab/containers/a/upper"));
     }
 }

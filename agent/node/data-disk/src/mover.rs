@@ -69,10 +69,6 @@ impl MoveEnvironment {
     fn require_movable_directory(&self) -> Result<()> {
         let path = self.directory.path();
         let unsuitable = |reason| Err(DataDiskError::UnsuitableDirectory { path: path.to_owned(), reason });
-        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-".contains(byte);
-        if !path.as_os_str().as_encoded_bytes().iter().all(is_plain) {
-            return unsuitable("its path may only have letters, digits and the characters / . _ -");
-        }
         sys::create_private_directory(path).map_err(file_error("create", path))?;
         if path.canonicalize().map_err(file_error("resolve", path))? != path {
             return unsuitable("its path has a symbolic link or is not absolute");

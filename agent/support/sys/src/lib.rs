@@ -38,7 +38,7 @@ pub use low_priority::{NormalPriority, read_thread_writes, run_at_low_priority, 
 pub use machine_usage::{CpuTicks, InterfaceStats, MachineMemory, TrafficCounters};
 pub use memory::code_lock::lock_code_in_memory;
 pub use memory::heap_trim;
-pub use mounts::table::{MountEntry, parse_mountinfo};
+pub use mounts::table::{MountEntry, parse_mountinfo, unescape_mount_path};
 pub use mounts::{
     is_mount_point, is_mount_shared, isolate_from_host_mounts, make_mount_shared, unmount_below,
 };

@@ -41,7 +41,7 @@ pub fn parse_mountinfo(table: &str) -> impl DoubleEndedIterator<Item = MountEntr
         let (mut fields, mut file_system_fields) = (mount_fields.split(' '), file_system_fields.split(' '));
         Some(MountEntry {
             device_number: fields.nth(2)?,
-            mount_point: unescape_path(fields.nth(1)?),
+            mount_point: unescape_mount_path(fields.nth(1)?),
             mount_options: fields.next()?,
             peer_group: fields.find_map(|tag| tag.strip_prefix("shared:")?.parse().ok()),
             file_system_type: file_system_fields.next()?,
@@ -53,7 +53,7 @@ pub fn parse_mountinfo(table: &str) -> impl DoubleEndedIterator<Item = MountEntr
 
 /// Decodes a path of a mountinfo file, in which spaces and some other characters are written as a backslash
 /// and three octal digits.
-fn unescape_path(field: &str) -> PathBuf {
+pub fn unescape_mount_path(field: &str) -> PathBuf {
     let field = field.as_bytes();
     let mut path = Vec::with_capacity(field.len());
     let mut index = 0;
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn mount_points_are_unescaped() {
-        assert_eq!(unescape_path(r"/mnt\0402\134"), Path::new(r"/mnt 2\"));
-        assert_eq!(unescape_path(r"/a\04"), Path::new(r"/a\04"));
+        assert_eq!(unescape_mount_path(r"/mnt\0402\134"), Path::new(r"/mnt 2\"));
+        assert_eq!(unescape_mount_path(r"/a\04"), Path::new(r"/a\04"));
     }
 
     #[test]
