@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use agent_socket::NotificationFormat;
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
-    NotPublishedError, NotificationsSpec, SectionError, SectionSecrets, SectionState, SettingsSecret,
-    SettingsSection, SettingsSpec, read_referenced_secret,
+    NotPublishedError, NotificationsSpec, SectionError, SectionSecrets, SectionState, SelectedSecret,
+    SettingsSecret, SettingsSection, SettingsSpec,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -148,20 +148,16 @@ impl SettingsSection for NotificationSection {
             (stored.is_enabled() && stored.source.is_none() && !stored.is_output).then(|| stored.to_entries())
         };
         let mut secret = SettingsSecret::read(client, SECRETS.published).await?;
-        SECRETS.migrate(client, spec.secret_name.as_deref(), to_entries).await?;
+        SECRETS.migrate(client, &secret, spec.secret_name.as_deref(), to_entries).await?;
         if !spec.enabled {
             let was_published = secret.exists();
             secret.delete().await?;
             return Ok(was_published);
         }
         let present: NotificationSettings = secret.parse().unwrap_or_default();
-        let source = spec.secret_name.filter(|name| name != SECRETS.published);
-        let name = SECRETS.select(source.as_deref());
-        let entries = match read_referenced_secret(client, name).await {
-            Err(error) if source.is_none() && error.status_code() == Some(404) => Err(NotifyError::NoUrl)?,
-            result => result?,
-        };
-        let urls = present.with_urls_of_secret(name, entries)?;
+        let SelectedSecret { name, source, entries } =
+            SECRETS.read_selected(client, spec.secret_name).await?.ok_or(NotifyError::NoUrl)?;
+        let urls = present.with_urls_of_secret(&name, entries)?;
         let wanted = NotificationSettings { source, ..urls };
         secret.write(&wanted).await?;
         Ok(wanted != present)

@@ -24,7 +24,7 @@ pub use section::{
     RECORD_NAME, SECRET_NAMESPACE, SectionError, SectionState, SettingsSecret, SettingsSection,
     parse_settings_secret, read_referenced_secret,
 };
-pub use section_secrets::SectionSecrets;
+pub use section_secrets::{SectionSecrets, SelectedSecret};
 pub use spec::{
     AuditSpec, BackupsSpec, NotificationsSpec, RegistrySpec, SettingsSpec, SharedIngressSpec, StatusPageSpec,
     UpdatesSpec, VolumesSpec,

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use api_client::ApiClient;
 use cluster_settings::{
-    SectionError, SectionState, SettingsSecret, SettingsSection, SettingsSpec, read_referenced_secret,
+    SectionError, SectionState, SelectedSecret, SettingsSecret, SettingsSection, SettingsSpec,
 };
 use serde_json::json;
 
@@ -64,7 +64,7 @@ impl SettingsSection for BackupService {
             (stored.source.is_none() && !stored.is_output).then(|| stored.target.key.into_variables())
         };
         let mut secret = SettingsSecret::read(client, SECRETS.published).await?;
-        SECRETS.migrate(client, backups.secret_name.as_deref(), to_entries).await?;
+        SECRETS.migrate(client, &secret, backups.secret_name.as_deref(), to_entries).await?;
         let present: Option<BackupSettings> = secret.parse();
         if !backups.enabled {
             // A damaged Secret can have the only copy of a key, so it is deleted only if the owner has turned backups off.
@@ -78,14 +78,10 @@ impl SettingsSection for BackupService {
             return Ok(true);
         }
         let present_target = present.as_ref().map(|present| &present.target);
-        let source = backups.secret_name.filter(|name| name != SECRETS.published);
-        let name = SECRETS.select(source.as_deref());
-        let variables = match read_referenced_secret(client, name).await {
-            Err(error) if source.is_none() && error.status_code() == Some(404) => Err(TargetError::Missing)?,
-            result => result?,
-        };
-        let key = RecoveryKey::from_variables(variables, present_target.map(|target| &target.key))
-            .map_err(|error| TargetError::InvalidSecret(name.to_owned(), error))?;
+        let SelectedSecret { name, source, entries } =
+            SECRETS.read_selected(client, backups.secret_name).await?.ok_or(TargetError::Missing)?;
+        let key = RecoveryKey::from_variables(entries, present_target.map(|target| &target.key))
+            .map_err(|error| TargetError::InvalidSecret(name, error))?;
         let checked = self.checked_settings.lock().upgrade().filter(|checked| checked.target.key == key);
         let known = checked.as_deref().or(present.as_ref());
         let node = match key.local_path() {
