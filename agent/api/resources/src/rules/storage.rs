@@ -34,6 +34,8 @@ pub const BOUND_BY_CONTROLLER_ANNOTATION: &str = "pv.kubernetes.io/bound-by-cont
 pub const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// A number that grows whenever a local volume changes its node.
 pub const EPOCH_ANNOTATION: &str = "bramble.io/epoch";
+/// Pods and backups try these versions in this order. With 4.2, NFS-Ganesha before 6.2 returns zeros instead of the data.
+pub const NFS_VERSIONS: [&str; 4] = ["4.1", "4.0", "4.2", "3"];
 
 /// Returns the name of the newest class that the annotation marks as the default. So a new default can be set before the
 /// old default is removed. IngressClasses follow the same rule.

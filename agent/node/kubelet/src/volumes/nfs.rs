@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::NFSVolumeSource;
+use resources::rules::storage::NFS_VERSIONS;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
 const NFS_PORT: u16 = 2049;
 /// Without this limit, the kernel would try for minutes to reach a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Tried in this order, unless the mount options specify a version.
-const NFS_VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
 
 /// Mount options that mount(2) takes as flags.
 const MOUNT_FLAGS: [(&str, MountFlags); 9] = [
@@ -99,6 +98,7 @@ impl NfsMountOptions {
             } else if !name.is_empty() && !USERSPACE_OPTIONS.contains(&name) && !name.starts_with("x-") {
                 match name {
                     "port" => mount_options.port = value.parse().unwrap_or(NFS_PORT),
+                    "minorversion" => mount_options.version = Some("4".to_owned()),
                     "udp" => mount_options.uses_udp = true,
                     "proto" => mount_options.uses_udp = value.starts_with("udp"),
                     _ => {}
@@ -107,6 +107,10 @@ impl NfsMountOptions {
             }
         }
         mount_options
+    }
+
+    fn list_versions(&self) -> Vec<&str> {
+        self.version.as_deref().map_or_else(|| NFS_VERSIONS.to_vec(), |version| vec![version])
     }
 
     /// Returns the `data` argument of mount(2) for one NFS version.
@@ -177,10 +181,8 @@ fn mount_any_version(
     dir: &Path,
 ) -> Result<(), NfsError> {
     let client = client_address(server);
-    let versions: Vec<&str> =
-        options.version.as_deref().map_or_else(|| NFS_VERSIONS.to_vec(), |version| vec![version]);
     let mut failure: Option<(Errno, &str)> = None;
-    for version in versions {
+    for version in options.list_versions() {
         let data = options.mount_data(version, server.ip(), client);
         let Ok(data) = CString::new(data) else { continue };
         match rustix::mount::mount(device, dir, "nfs", options.flags, data.as_c_str()) {
@@ -235,6 +237,18 @@ mod tests {
         let options = NfsMountOptions::parse(&["v3".to_owned()], false);
         assert_eq!(options.version.as_deref(), Some("3"));
         assert_eq!(options.mount_data("3", server, client), "vers=3,addr=192.0.2.1,nolock");
+    }
+
+    #[test]
+    fn version_4_1_comes_first_unless_the_options_name_a_version() {
+        for (option, versions) in [
+            ("hard", &["4.1", "4.0", "4.2", "3"][..]),
+            ("vers=4.2", &["4.2"]),
+            ("vers=4", &["4"]),
+            ("minorversion=2", &["4"]),
+        ] {
+            assert_eq!(NfsMountOptions::parse(&[option.to_owned()], false).list_versions(), versions);
+        }
     }
 
     #[tokio::test]

@@ -6,8 +6,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use resources::rules::storage::NFS_VERSIONS;
+
 use super::mount::{MOUNT_OPTIONS, MOUNT_POINT, PrivateMount, system_command};
-use crate::error::Result;
+use crate::error::{AutoBackupError, Result};
 use crate::rules::failure::FailureCause;
 use crate::rules::location::{ShareAddress, ShareProtocol};
 
@@ -20,7 +22,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns the mount, and the path of the repository within the mount.
 pub(super) fn mount_share(share: &ShareAddress) -> Result<(PrivateMount, PathBuf)> {
     let mount = |depth: usize| -> Result<_> {
-        let mount = PrivateMount::create(&mut mount_command(share, depth), FailureCause::ShareUnusable)?;
+        let mount_version = |version: &str| {
+            PrivateMount::create(&mut mount_command(share, depth, version), FailureCause::ShareUnusable)
+        };
+        let is_server_silent = || {
+            find_connect_error(share).is_some_and(|error| error.kind() != io::ErrorKind::ConnectionRefused)
+        };
+        let mount = match share.protocol {
+            ShareProtocol::Nfs => try_nfs_versions(mount_version, is_server_silent)?,
+            ShareProtocol::Smb { .. } => mount_version("")?,
+        };
         Ok((mount, share.directories.iter().skip(depth).collect()))
     };
     let result = match (&share.protocol, share.directories.len()) {
@@ -38,6 +49,24 @@ pub(super) fn mount_share(share: &ShareAddress) -> Result<(PrivateMount, PathBuf
     })
 }
 
+/// mount.nfs itself would begin with version 4.2. The error is that of the first version that the server has.
+fn try_nfs_versions<T>(mount: impl Fn(&str) -> Result<T>, is_server_silent: impl Fn() -> bool) -> Result<T> {
+    let mut failure: Option<AutoBackupError> = None;
+    for version in NFS_VERSIONS {
+        match mount(version) {
+            // Each further version would wait for the same timeout.
+            Err(error) if is_server_silent() => return Err(error),
+            Err(error) => {
+                failure = failure
+                    .filter(|first| !first.to_failure().detail.contains("not supported"))
+                    .or(Some(error))
+            }
+            mounted => return mounted,
+        }
+    }
+    Err(failure.unwrap_or_else(|| FailureCause::ShareUnusable.into()))
+}
+
 /// Returns the error of the server's first address, unless one of its addresses accepts a connection.
 fn find_connect_error(share: &ShareAddress) -> Option<io::Error> {
     let port = share.port.unwrap_or(if share.protocol == ShareProtocol::Nfs { 2049 } else { 445 });
@@ -50,13 +79,15 @@ fn find_connect_error(share: &ShareAddress) -> Option<io::Error> {
 }
 
 /// The command mounts the first `depth` directories of the address.
-fn mount_command(share: &ShareAddress, depth: usize) -> Command {
+fn mount_command(share: &ShareAddress, depth: usize, nfs_version: &str) -> Command {
     let path = share.directories[..depth.min(share.directories.len())].join("/");
     let port = share.port.map(|port| format!(",port={port}")).unwrap_or_default();
     let (mut command, source, options) = match &share.protocol {
-        ShareProtocol::Nfs => {
-            (system_command("mount.nfs"), format!("{}:/{path}", share.host), NFS_OPTIONS.to_owned())
-        }
+        ShareProtocol::Nfs => (
+            system_command("mount.nfs"),
+            format!("{}:/{path}", share.host),
+            format!("{NFS_OPTIONS},vers={nfs_version}"),
+        ),
         ShareProtocol::Smb { user, password } => {
             let login = match user.split_once([';', '\\']) {
                 Some((domain, user)) => format!("domain={domain},username={user}"),
@@ -91,9 +122,25 @@ mod tests {
     }
 
     #[test]
+    fn first_version_that_the_server_has_is_mounted() {
+        let mount = |versions: &[&str], is_exported: bool, is_silent: bool| {
+            let mount_version = |version: &str| match (versions.contains(&version), is_exported) {
+                (true, true) => Ok(version.to_owned()),
+                (true, false) => Err(FailureCause::ShareUnusable.with_detail("access denied").into()),
+                (false, _) => Err(FailureCause::ShareUnusable.with_detail("Protocol not supported").into()),
+            };
+            try_nfs_versions(mount_version, || is_silent).unwrap_or_else(|error| error.to_failure().detail)
+        };
+        assert_eq!(mount(&["3", "4.0", "4.1", "4.2"], true, false), "4.1");
+        assert_eq!(mount(&["3"], true, false), "3");
+        assert_eq!(mount(&["4.0"], false, false), "access denied");
+        assert_eq!(mount(&["3"], true, true), "Protocol not supported");
+    }
+
+    #[test]
     fn address_becomes_the_arguments_of_a_mount_helper() {
         for (url, source, last_options, password) in [
-            ("nfs://nas.local:/volume1/pi/", "nas.local:/volume1", "nosharecache", None),
+            ("nfs://nas.local:/volume1/pi/", "nas.local:/volume1", ",vers=4.1", None),
             ("nfs://[fd00::1]:2050/a", "[fd00::1]:/a", ",port=2050", None),
             ("smb://nas/My%20Files/pi", "//nas/My Files", ",guest", Some("")),
             (
@@ -104,7 +151,7 @@ mod tests {
             ),
             ("smb://HOME;me:x@nas:4450/a", "//nas/a", ",domain=HOME,username=me,port=4450", Some("x")),
         ] {
-            let command = mount_command(&ShareAddress::parse(url).unwrap(), 1);
+            let command = mount_command(&ShareAddress::parse(url).unwrap(), 1, "4.1");
             let arguments: Vec<_> = command.get_args().map(|argument| argument.to_str().unwrap()).collect();
             assert!(arguments[0] == source && arguments[4].ends_with(last_options), "{arguments:?}");
             let variable = command.get_envs().find(|(name, _)| *name == "PASSWD");
