@@ -3,7 +3,7 @@
 use std::io;
 
 use agent_socket::{CommandError, CommandErrorCode};
-use local_volumes::LocalVolumeError;
+use local_volumes::{LocalVolumeError, SplitDatabaseError};
 use volume_copy::CopyError;
 
 use crate::rules::failure::{BackupFailure, FailureCause};
@@ -43,6 +43,8 @@ pub enum AutoBackupError {
         "this backup has no {0:?}. Leave out the directory at which pods mount the volume, or choose another day with --at"
     )]
     PathNotSaved(String),
+    #[error(transparent)]
+    SplitDatabase(#[from] SplitDatabaseError),
     #[error("{0}")]
     NoRoomForDownload(String),
     #[error(transparent)]

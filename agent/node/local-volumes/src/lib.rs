@@ -34,7 +34,9 @@ pub use service::restores::{
     DAMAGED_FILES_DIR, DOWNLOADED_FILES_DIR, MISSING_FILES_LIST, StoppedVolume, VolumeRestore,
 };
 pub use service::{BackedUpVolume, COPY_THREAD, PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
+pub use storage::database_paths::{SplitDatabaseError, list_related_files, select_restored_path};
 pub use storage::restored_files::{ConfinedDirectory, walk_private_tree};
+pub use storage::sqlite_files::SQLITE_JOURNAL_SUFFIXES;
 pub use usage::{DirectoryUsage, UsageAmounts};
 pub use volume_rules::VolumePriorUse;
 pub use volumes::{LocalVolumes, NodeIdentity};

@@ -12,8 +12,10 @@
 //! PARENT/.replaced/VOLUME.restoring the files of a restore in place, while the volume has no directory
 //! ```
 
+pub(crate) mod database_paths;
 mod former_data;
 pub(crate) mod restored_files;
+pub(crate) mod sqlite_files;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

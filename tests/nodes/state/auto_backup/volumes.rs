@@ -54,16 +54,21 @@ fn a_path_returns_and_the_rest_of_the_volume_stays() {
     let cluster = &TestCluster::start("restore-path", "--nodes 1");
     deploy_site(cluster);
     run_in_site(cluster, "mkdir a b && echo old | tee index.html a/1 a/2 b/1 && chown 7 a");
+    run_in_site(cluster, "mkdir -p db pg/global && echo old | tee db/app db/app-wal pg/global/pg_control");
     let _server = enable_backups(cluster);
     run_in_site(
         cluster,
         "rm -r a b && mkdir /var/outside && ln -s /var/outside b && echo new | tee index.html added",
     );
+    run_in_site(cluster, "echo new | tee db/app db/app-wal db/app-shm");
     let list_pods = || cluster.run(1, "kubectl get pods -o name");
     let pods = list_pods();
-    for (path, text) in
-        [("b/1", "symbolic link"), ("../x", "within the volume"), ("added", "has no \"added\"")]
-    {
+    for (path, text) in [
+        ("b/1", "symbolic link"),
+        ("../x", "within the volume"),
+        ("added", "has no \"added\""),
+        ("pg/global", "--path \"pg\""),
+    ] {
         let error = cluster.expect_failure(1, &format!("{RESTORE} --path {path}"));
         assert!(error.contains(text), "{error}");
     }
@@ -78,6 +83,11 @@ fn a_path_returns_and_the_rest_of_the_volume_stays() {
         run_in_site(cluster, "ls /var/outside && cat b/1 added ../.replaced/*/index.html"),
         "old\nnew\nnew\n"
     );
+
+    cluster.run(1, &format!("{RESTORE} --yes --path db/app-wal"));
+    assert_eq!(run_in_site(cluster, "grep '' db/*"), "db/app:old\ndb/app-wal:old\n");
+    assert_eq!(run_in_site(cluster, "cat ../.replaced/*/db/*"), "new\nnew\nnew\n");
+    run_in_site(cluster, &format!("rm db/* && {RESTORE} --yes --path db/app && ls db/app db/app-wal"));
 }
 
 #[test]

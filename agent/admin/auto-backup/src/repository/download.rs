@@ -1,6 +1,6 @@
 //! Downloads the backup of a volume, or one of its paths, on the node that gets the files.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, BufRead};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use agent_socket::{BackupLosses, BackupSnapshot, ProgressReporter};
 use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
 use jiff::Timestamp;
-use local_volumes::{ConfinedDirectory, StoppedVolume, VolumeRestore};
+use local_volumes::{
+    ConfinedDirectory, SQLITE_JOURNAL_SUFFIXES, StoppedVolume, VolumeRestore, list_related_files,
+    select_restored_path,
+};
 use serde::Deserialize;
 
 use super::process::{ResticSession, RunMode};
@@ -42,6 +45,11 @@ impl SavedFile {
         let is_plain = self.kind == "file" && metadata.is_file() && metadata.nlink() == 1;
         (is_plain && has_same_time && metadata.len() == self.size).then(|| metadata.blocks() * 512)
     }
+}
+
+/// The download finds out whether a directory is damaged. `restic ls` only crashes there.
+fn may_be_damage(failure: &BackupFailure) -> bool {
+    [FailureCause::Other, FailureCause::Damaged].contains(&failure.cause)
 }
 
 #[derive(Default)]
@@ -135,18 +143,35 @@ impl VolumeDownload<'_> {
     }
 
     fn restore_path(&self, path: &str) -> Result<BackupLosses> {
-        let root = format!("{}/{path}", self.snapshot.claim);
         self.target.prepare_for_path(Path::new(path))?;
-        let size = self.measure(&root, None)?;
+        let saved = self.find_saved_files(&list_related_files(path))?;
+        let is_file = |file: &Path| saved.contains_key(file) || self.target.has_file(file);
+        let path = select_restored_path(path, is_file)?;
+        let root = format!("{}/{path}", self.snapshot.claim);
+        let (mut size, mut suffixes) = (self.measure(&root, None)?, Vec::new());
+        for suffix in SQLITE_JOURNAL_SUFFIXES.into_iter().filter(|_| saved.contains_key(Path::new(path))) {
+            let journal = PathBuf::from(format!("{path}{suffix}"));
+            if is_file(&journal) {
+                self.progress
+                    .report(format!("{journal:?} belongs to {path:?}, and also returns to the backup"));
+            }
+            size.bytes += saved.get(&journal).unwrap_or(&0);
+            suffixes.extend(saved.contains_key(&journal).then_some(suffix));
+        }
         if size.entries == 0 && !size.is_incomplete {
             return Err(AutoBackupError::PathNotSaved(path.to_owned()));
         }
         if let Some(space) = self.make_room(&size, None)? {
             return Err(self.refuse(&space));
         }
-        let lost = self.restic.restore_files(&self.snapshot.id, &root, &self.target.download_directory())?;
+        let lost = self.restic.restore_with_journals(
+            &self.snapshot.id,
+            &root,
+            &suffixes,
+            &self.target.download_directory(),
+        )?;
         // A running database would mix its open files with the restored files.
-        let stopped = self.target.has_path(Path::new(path))?.then(|| self.stop_pods()).transpose()?;
+        let stopped = self.target.replaces_files(Path::new(path))?.then(|| self.stop_pods()).transpose()?;
         if let Some(kept) = self.target.install_path(Path::new(path), stopped)? {
             self.progress
                 .report(format!("The replaced data stays in {} until you delete it", kept.display()));
@@ -163,10 +188,35 @@ impl VolumeDownload<'_> {
         AutoBackupError::NoRoomForDownload(space.explain(&self.target.volume.claim, &self.snapshot.id))
     }
 
+    /// Returns the sizes of those of `paths` that are regular files in the backup.
+    fn find_saved_files(&self, paths: &[PathBuf]) -> Result<HashMap<PathBuf, u64>> {
+        let (claim, mut sizes) = (&self.snapshot.claim, HashMap::new());
+        let filters: Vec<String> = paths.iter().map(|path| format!("/{claim}/{}", path.display())).collect();
+        let failure = self.list_selected_files(claim, &filters, |files| {
+            let files = files.filter(|file| file.kind == "file" && paths.contains(&file.path));
+            sizes = files.map(|file| (file.path, file.size)).collect();
+        })?;
+        // A journal that is missing from the list would be left out of the restore.
+        match failure {
+            Some(failure) if !sizes.is_empty() || !may_be_damage(&failure) => Err(failure.into()),
+            _ => Ok(sizes),
+        }
+    }
+
     /// Gives `read` the files at and below `root`, with paths that are relative to `root`. `read` can be called twice.
     fn list_files(
         &self,
         root: &str,
+        read: impl FnMut(&mut dyn Iterator<Item = SavedFile>) + Send,
+    ) -> Result<Option<BackupFailure>> {
+        self.list_selected_files(root, &["--recursive".to_owned(), format!("/{root}")], read)
+    }
+
+    /// `selection` has arguments of `restic ls`.
+    fn list_selected_files(
+        &self,
+        root: &str,
+        selection: &[String],
         mut read: impl FnMut(&mut dyn Iterator<Item = SavedFile>) + Send,
     ) -> Result<Option<BackupFailure>> {
         let root = format!("/{root}");
@@ -176,7 +226,8 @@ impl VolumeDownload<'_> {
         };
         let mut read_lines =
             |output: &mut dyn BufRead| read(&mut output.lines().map_while(io::Result::ok).filter_map(parse));
-        let arguments = ["ls", "--no-lock", "--json", "--recursive", &self.snapshot.id, &root];
+        let mut arguments = vec!["ls", "--no-lock", "--json", &self.snapshot.id];
+        arguments.extend(selection.iter().map(String::as_str));
         Ok(self.restic.execute(RunMode::Long, &arguments, Some(&mut read_lines))?.failure)
     }
 
@@ -201,10 +252,7 @@ impl VolumeDownload<'_> {
             }
         })?;
         size.is_incomplete = failure.is_some();
-        // The download finds out whether a directory is damaged. `restic ls` only crashes there.
-        if let Some(failure) =
-            failure.filter(|failure| ![FailureCause::Other, FailureCause::Damaged].contains(&failure.cause))
-        {
+        if let Some(failure) = failure.filter(|failure| !may_be_damage(failure)) {
             return Err(failure.into());
         }
         if let Some(shortage) = describe_memory_shortage(regular_files, self.restic.memory_limit()) {

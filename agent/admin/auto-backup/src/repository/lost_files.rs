@@ -58,10 +58,23 @@ impl ResticSession {
     /// Restores the path `root` of a snapshot to `DIRECTORY/files/ROOT`. Files that are already there are compared by
     /// their content. The lost paths are relative to `root`.
     pub(crate) fn restore_files(&self, id: &str, root: &str, directory: &Path) -> Result<BackupLosses> {
+        self.restore_with_journals(id, root, &[], directory)
+    }
+
+    /// Also restores the files whose paths are `root` with one of `suffixes`, and fails if such a file is damaged.
+    pub(crate) fn restore_with_journals(
+        &self,
+        id: &str,
+        root: &str,
+        suffixes: &[&str],
+        directory: &Path,
+    ) -> Result<BackupLosses> {
         let files = directory.join(DOWNLOADED_FILES_DIR);
         let (target, include) = (files.to_string_lossy(), format!("--include=/{}", escape_pattern(root)));
-        let arguments =
-            ["restore", "--no-lock", "--json", "--sparse", "--delete", &include, "--target", &target, id];
+        let journals: Vec<String> = suffixes.iter().map(|suffix| format!("{include}{suffix}")).collect();
+        let mut arguments =
+            vec!["restore", "--no-lock", "--json", "--sparse", "--delete", &include, "--target", &target, id];
+        arguments.extend(journals.iter().map(String::as_str));
         let run = self.execute(RunMode::Download(directory), &arguments, None)?;
         let Some(failure) = run.failure else { return Ok(BackupLosses::default()) };
         let damaged = parse_damaged_paths(&run.messages, &target).ok_or(failure)?;

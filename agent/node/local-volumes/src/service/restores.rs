@@ -26,12 +26,15 @@ use crate::guards::VolumeGuards;
 use crate::quota;
 use crate::scratch::ScratchDirectory;
 use crate::storage::restored_files::{ConfinedDirectory, keep_only_plain_files, move_absent_files};
+use crate::storage::sqlite_files::{list_journals, replace_database};
 use crate::storage::{BACKUP_ID_FILE, VolumeFiles, origin_of_copy, read_backup_id, rename_durably};
 
 pub const DOWNLOADED_FILES_DIR: &str = "files";
 pub const DAMAGED_FILES_DIR: &str = "damaged";
 pub const MISSING_FILES_LIST: &str = "missing.txt";
 const CHANGED_FILES_DIR: &str = "changed";
+/// It is created among the downloaded files to get their quota project. No namespace has this name.
+const KEPT_DATABASE_DIR: &str = ".kept";
 /// In an imported copy, this file has the result of its download.
 const RESULT_FILE: &str = "download-result";
 
@@ -242,18 +245,26 @@ impl VolumeRestore {
     /// Fails before the download if the volume cannot get a file at `path`.
     pub fn prepare_for_path(&self, path: &Path) -> Result<()> {
         self.check_current()?;
-        self.has_path(path)?;
+        open_confined(&self.directory)?.find_missing_prefix(path)?;
         // The kernel renames a file into a volume with a size limit only if the file has the volume's project.
         let files = self.downloaded_files();
         quota::share_project(&self.directory, &files).map_err(file_error(&files))
     }
 
-    pub fn has_path(&self, path: &Path) -> Result<bool> {
-        Ok(open_confined(&self.directory)?.find_missing_prefix(path)?.is_none())
+    pub fn has_file(&self, path: &Path) -> bool {
+        open_confined(&self.directory).is_ok_and(|volume| volume.has_file(path))
     }
 
-    /// Puts a downloaded path into the volume with one rename. Only a stopped volume has present files replaced, and
-    /// their new location is returned.
+    /// Whether the volume has the downloaded `path`, or a journal that SQLite would apply to it.
+    pub fn replaces_files(&self, path: &Path) -> Result<bool> {
+        let (volume, source) =
+            (open_confined(&self.directory)?, open_confined(&self.downloaded_files().join(&self.root))?);
+        let has_journal = source.has_file(path) && !list_journals(&volume, path).is_empty();
+        Ok(volume.find_missing_prefix(path)?.is_none() || has_journal)
+    }
+
+    /// Puts a downloaded path into the volume, with one rename unless it has journals. Only a stopped volume has present
+    /// files replaced, and their new location is returned.
     pub fn install_path(&self, path: &Path, stopped: Option<StoppedVolume>) -> Result<Option<PathBuf>> {
         let (files, download) = (self.files(), self.downloaded_files().join(&self.root));
         File::open(&download)
@@ -264,16 +275,33 @@ impl VolumeRestore {
         self.put_damage_aside()?;
         let (volume, source) = (open_confined(&self.directory)?, open_confined(&download)?);
         let missing = volume.find_missing_prefix(path)?;
-        if missing.is_some() || stopped.is_none() {
-            let path = missing.as_deref().unwrap_or(path);
-            return volume
-                .take_from(&source, path, RenameFlags::NOREPLACE)
-                .map(|()| None)
-                .map_err(file_error(path));
-        }
+        let is_database = source.has_file(path)
+            && missing.as_deref().is_none_or(|missing| missing == path)
+            && [&volume, &source].iter().any(|directory| !list_journals(directory, path).is_empty());
+        let flags = if missing.is_none() && stopped.is_some() {
+            RenameFlags::EXCHANGE
+        } else {
+            RenameFlags::NOREPLACE
+        };
         // The present files must not pass through the scratch directory, which is deleted after a power cut.
-        let kept = files.put_aside(&download, &format!(".{CHANGED_FILES_DIR}"))?.unwrap_or(download);
-        volume.take_from(&source, path, RenameFlags::EXCHANGE).map_err(file_error(path))?;
+        let make_permanent = |directory: PathBuf| -> Result<PathBuf> {
+            Ok(files.put_aside(&directory, &format!(".{CHANGED_FILES_DIR}"))?.unwrap_or(directory))
+        };
+        let kept = if is_database {
+            let kept = self.downloaded_files().join(KEPT_DATABASE_DIR);
+            create_private_directory(&kept)?;
+            let kept = if stopped.is_some() { make_permanent(kept)? } else { kept };
+            replace_database(&volume, &source, &kept, path, flags).map_err(file_error(path))?;
+            kept
+        } else {
+            let kept = if flags == RenameFlags::EXCHANGE { make_permanent(download)? } else { download };
+            let path = missing.as_deref().unwrap_or(path);
+            volume.take_from(&source, path, flags).map_err(file_error(path))?;
+            kept
+        };
+        if kept.starts_with(&self.scratch.path) {
+            return Ok(None);
+        }
         if self.volume.size_limit.is_some() {
             quota::assign_tree(&kept).map_err(file_error(&kept))?;
         }

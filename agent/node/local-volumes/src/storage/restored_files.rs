@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, RenameFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use crate::error::{LocalVolumeError, file_error};
@@ -32,6 +32,22 @@ impl ConfinedDirectory {
 
     pub fn read_metadata(&self, path: &Path) -> io::Result<Metadata> {
         self.open_below(path, OFlags::PATH)?.metadata()
+    }
+
+    pub(crate) fn has_file(&self, path: &Path) -> bool {
+        self.read_metadata(path).is_ok_and(|metadata| metadata.is_file())
+    }
+
+    /// Gives a file a second name, at the same path in `target`.
+    pub(crate) fn link_to(&self, path: &Path, target: &Self) -> io::Result<()> {
+        let ((source, name), (target, _)) = (self.open_parent(path)?, target.open_parent(path)?);
+        Ok(rustix::fs::linkat(source, name, target, name, AtFlags::empty())?)
+    }
+
+    pub(crate) fn remove_file_durably(&self, path: &Path) -> io::Result<()> {
+        let (parent, name) = self.open_parent(path)?;
+        rustix::fs::unlinkat(&parent, name, AtFlags::empty())?;
+        parent.sync_all()
     }
 
     /// Moves a file to the same path in `target`, and creates the directories on the way.
