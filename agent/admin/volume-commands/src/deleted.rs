@@ -1,6 +1,6 @@
 //! `kube-config volume undelete` and `kube-config volume erase`.
 
-mod selection;
+pub(crate) mod selection;
 
 use std::time::Duration;
 

@@ -10,7 +10,8 @@ use volume_rules::{
     new_recovery,
 };
 
-use super::inventory::{ClaimedVolume, SurveyQuery, survey_nodes};
+use super::deleted::selection::full_id;
+use super::inventory::{ClaimedVolume, SurveyQuery, ask_nodes, survey_nodes};
 use super::{POLL_INTERVAL, VolumeCommand, new_request_id};
 
 /// A new leader gives the nodes time to find it, and only then marks a silent node as not ready.
@@ -195,6 +196,14 @@ impl VolumeCommand<'_> {
         self.change_volume(&volume.name, request).await?;
         self.follow_transfer(owner, node).await.context("the recovery is not complete")?;
         self.progress.report(format!("Recovered {claim} on {node}"));
+        let nodes = Vec::from_iter(self.find_ready_node(node).await);
+        let survey = ask_nodes(&self.client, &nodes, SurveyQuery::History).await;
+        if let Some(data) =
+            survey.data_of(volume).find(|data| data.stored.replaced_epoch() == Some(volume.placement.epoch))
+        {
+            let command = format!("kube-config volume undelete {claim} --from {}", full_id(data));
+            self.progress.report(format!("To return to the replaced files, type `{command}`"));
+        }
         Ok(())
     }
 }

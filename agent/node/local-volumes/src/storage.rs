@@ -25,7 +25,9 @@ use sys::{format_error_chain, ignore_missing};
 use volume_copy::{
     CopyError, CopyOrigin, CopyStore, PrebuiltDirectory, RestoreCheck, now_seconds, restore_copy,
 };
-use volume_rules::{DataHistory, DirectoryRecord, LocalVolume, TransferStep, VolumeStorage};
+use volume_rules::{
+    DataHistory, DirectoryRecord, LocalVolume, REPLACED_EPOCH_PREFIX, TransferStep, VolumeStorage,
+};
 
 use crate::directories::{VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
@@ -286,7 +288,8 @@ impl VolumeStorage for VolumeFiles<'_> {
     }
 
     fn put_directory_aside(&self) -> Result<(), LocalVolumeError> {
-        self.put_aside(self.directory, "").map(drop)
+        let epoch = self.volume.transferred().map_or(0, |part| part.from.epoch);
+        self.put_aside(self.directory, &format!("{REPLACED_EPOCH_PREFIX}{epoch}")).map(drop)
     }
 
     fn put_copy_aside(&self) -> Result<(), LocalVolumeError> {

@@ -36,8 +36,8 @@ pub use settings::{
     is_ephemeral_claim, list_setting_annotations,
 };
 pub use stored::{
-    CONFIRMATION_RECORD_INTERVAL, DataDetails, DataOrigin, NodeData, StoredVolume, StoredVolumeKind,
-    find_newest_copy,
+    CONFIRMATION_RECORD_INTERVAL, DataDetails, DataOrigin, NodeData, REPLACED_EPOCH_PREFIX, StoredVolume,
+    StoredVolumeKind, find_newest_copy,
 };
 pub use transfer::{
     StepReport, TransferKind, TransferProgress, TransferStep, TransferredVolume, VolumePlacement,

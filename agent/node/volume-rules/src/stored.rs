@@ -14,6 +14,10 @@ use crate::history::DataHistory;
 /// How often a node records on its card that an unchanged copy is still current.
 pub const CONFIRMATION_RECORD_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// A volume's directory that was put aside has the name `VOLUME.TIME.epoch-N`, with the last epoch in which it was used.
+/// Up to 25db34d3, the name is `VOLUME.TIME`.
+pub const REPLACED_EPOCH_PREFIX: &str = ".epoch-";
+
 /// Data of a volume on a node. `GET /volumes` returns all of it, with sizes if the query has `usage=true`, and with
 /// [`StoredVolumeKind::Gone`] if it has `history=true`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,10 +75,22 @@ impl StoredVolume {
         self.details.deletion.as_deref()
     }
 
-    /// Whether this is a volume's own directory, which may have been deleted.
+    /// Returns when a volume's whole directory was put aside, in seconds since 1970. Returns `None` for other data.
+    pub fn replacement_time(&self) -> Option<i64> {
+        self.id().split_once('.')?.1.split(REPLACED_EPOCH_PREFIX).next()?.parse().ok()
+    }
+
+    /// See [`REPLACED_EPOCH_PREFIX`].
+    pub fn replaced_epoch(&self) -> Option<u64> {
+        self.id().split_once(REPLACED_EPOCH_PREFIX)?.1.parse().ok()
+    }
+
+    /// Whether this is a volume's own directory, which may have been deleted or replaced.
     pub fn is_original_directory(&self) -> bool {
         matches!(self.kind, StoredVolumeKind::Directory { .. })
-            || self.deletion().is_some_and(|deletion| deletion.copy_history.is_none())
+            || self
+                .deletion()
+                .map_or(self.replacement_time().is_some(), |deletion| deletion.copy_history.is_none())
     }
 
     /// Whether none of `volumes` has this data. Users also write a PersistentVolume for the directory of a deleted one.
@@ -132,6 +148,7 @@ impl StoredVolume {
     pub fn describe(&self) -> String {
         let kind = match self.kind {
             StoredVolumeKind::Directory { .. } | StoredVolumeKind::Gone => "directory",
+            StoredVolumeKind::Replaced if self.replacement_time().is_some() => "replaced directory",
             StoredVolumeKind::Replaced if self.is_original_directory() => "deleted directory",
             StoredVolumeKind::Replaced if self.deletion().is_some() => "deleted copy",
             StoredVolumeKind::Replaced if self.exportable_age_seconds().is_none() => "replaced data",

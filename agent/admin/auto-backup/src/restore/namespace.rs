@@ -349,15 +349,16 @@ pub(crate) fn list_unfinished_restores(list_store: StoreLister) -> Vec<ObjectFau
 }
 
 fn describe_volume(
-    PlannedVolume { claim, snapshot, replaces_data, .. }: &PlannedVolume,
+    PlannedVolume { claim, snapshot, replaces_data, replaces_reserved_data, .. }: &PlannedVolume,
 ) -> NamespacePlanStep {
     let notes = [
         snapshot.bytes.map(format_size),
         Some(format!("saved {}", format_local_time(snapshot.time))),
         snapshot.losses.as_ref().map(|losses| format!("without {losses}")),
+        replaces_reserved_data.then(|| "instead of the undeleted files, which are put aside".to_owned()),
     ];
     NamespacePlanStep {
-        action: if *replaces_data { "replace" } else { "download" }.to_owned(),
+        action: if *replaces_data || *replaces_reserved_data { "replace" } else { "download" }.to_owned(),
         object: format!("the files of the claim {claim}"),
         note: Vec::from_iter(notes.into_iter().flatten()).join(", "),
     }

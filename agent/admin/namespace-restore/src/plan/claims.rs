@@ -25,7 +25,10 @@ pub struct VolumeSources<'a> {
 pub struct PlannedVolume {
     pub claim: String,
     pub snapshot: BackupSnapshot,
+    /// True if the claim is bound to a volume, which a backup for undoing can save.
     pub replaces_data: bool,
+    /// True if the claim will bind to a volume that `kube-config volume undelete` has reserved for it.
+    pub replaces_reserved_data: bool,
     /// The other claims of the same pods.
     pub related_claims: Vec<String>,
     /// The volume's node in the backup. `None` if a present volume determines the node.
@@ -141,14 +144,15 @@ impl NamespacePlan {
         if replaces_data && self.is_restored(claim, &snapshot) {
             return self.add_step("done", claim, RESTORED_NOTE);
         }
-        let is_placed = replaces_data
-            || related_claims.iter().any(has_local_volume)
-            || find_reserved_volume(claim, state).is_some();
+        let replaces_reserved_data = !replaces_data && find_reserved_volume(claim, state).is_some();
+        let is_placed =
+            replaces_data || replaces_reserved_data || related_claims.iter().any(has_local_volume);
         let former_node = (!is_placed).then_some(volume.placement.node);
         self.volumes.push(PlannedVolume {
             claim: name.clone(),
             snapshot,
             replaces_data,
+            replaces_reserved_data,
             related_claims,
             former_node,
         });

@@ -282,6 +282,14 @@ fn claim_gets_the_volume_that_has_outlived_it() {
 }
 
 #[test]
+fn plan_names_the_undeleted_data_that_it_replaces() {
+    let (saved, mut undeleted) = ([claim("saved"), local_volume("saved")], local_volume("new"));
+    undeleted.value["spec"]["claimRef"] = json!({"namespace": "wiki", "name": "saved"});
+    assert!(!try_plan(&saved, &[], false).unwrap().volumes[0].replaces_reserved_data);
+    assert!(try_plan(&saved, &[undeleted], false).unwrap().volumes[0].replaces_reserved_data);
+}
+
+#[test]
 fn running_deletion_prevents_the_restore() {
     for path in ["core/Namespace/wiki", "core/PersistentVolumeClaim/wiki/pages"] {
         let present = [with_metadata(path, json!({"deletionTimestamp": "2026-05-31T00:00:00Z"}))];

@@ -10,14 +10,20 @@ use sys::format_size;
 use volume_rules::{LocalVolume, NodeData, VolumeSurvey, is_reclaimed};
 
 /// Returns `NODE:ID`.
-pub(super) fn full_id(data: &NodeData) -> String {
+pub(crate) fn full_id(data: &NodeData) -> String {
     format!("{}:{}", data.node, data.stored.id())
 }
 
 pub(super) fn describe_data(NodeData { node, stored }: &NodeData) -> String {
     let size = stored.used_bytes.map_or("size unknown".to_owned(), format_size);
-    match stored.deletion() {
-        Some(deletion) if stored.is_original_directory() => {
+    match (stored.deletion(), stored.replacement_time()) {
+        (_, Some(time)) => {
+            format!(
+                "directory on {node}, replaced {} ago, {size}",
+                format_human_duration(sys::unix_now() - time)
+            )
+        }
+        (Some(deletion), _) if stored.is_original_directory() => {
             format!(
                 "directory on {node}, deleted {} ago, {size}",
                 format_human_duration(deletion.age_seconds.cast_signed())
@@ -34,9 +40,13 @@ pub(super) struct DeletedDataSurvey {
 }
 
 impl DeletedDataSurvey {
+    fn find_named_data(&self, name: &str) -> impl Iterator<Item = &NodeData> {
+        self.survey.data.iter().filter(move |data| data.stored.is_of(name) || full_id(data) == name)
+    }
+
     /// Includes the data whose deletion its node has not seen, and that none of `volumes` has.
     fn find_data(&self, name: &str, volumes: &[PersistentVolume]) -> Vec<&NodeData> {
-        let named = self.survey.data.iter().filter(|data| data.stored.is_of(name) || full_id(data) == name);
+        let named = self.find_named_data(name);
         named.filter(|data| data.stored.deletion().is_some() || data.stored.is_orphaned(volumes)).collect()
     }
 
@@ -60,13 +70,18 @@ impl DeletedDataSurvey {
     }
 
     /// Chooses only a directory that is the newest data of the only deleted volume. After two deletions, the newer volume
-    /// is often the empty one.
+    /// is often the empty one. A replaced directory is never chosen, because a repeated command would undo the first command.
     pub(super) fn select_for_undeletion(&self, claim: &ClaimName, name: &str) -> Result<&NodeData> {
         // The deletion of a volume waits while its node is off.
         let (waiting, volumes): (Vec<_>, Vec<_>) = self.volumes.iter().cloned().partition(is_reclaimed);
         let mut choices = self.find_data(name, &volumes);
         choices.retain(|data| data.stored.deletion().is_some() || data.is_usable());
-        ensure!(!choices.is_empty(), self.explain_missing(name));
+        let replaced: Vec<_> =
+            self.find_named_data(name).filter(|data| data.stored.replacement_time().is_some()).collect();
+        if let Some(data) = replaced.iter().find(|data| full_id(data) == name) {
+            return Ok(data);
+        }
+        ensure!(!choices.is_empty() || !replaced.is_empty(), self.explain_missing(name));
         let is_newest = |directory: &NodeData| {
             directory.stored.deletion().is_some()
                 || (self.survey.silent_nodes.is_empty()
@@ -92,7 +107,7 @@ impl DeletedDataSurvey {
         };
         bail!(
             "choose the data for {claim}. A copy can lack the last changes:{}",
-            self.list_lines(choices.into_iter().map(describe))
+            self.list_lines(choices.into_iter().chain(replaced).map(describe))
         )
     }
 
@@ -139,6 +154,7 @@ mod tests {
             let (kind, deletion) = match suffix {
                 "directory" => (json!({"Directory": {}}), Value::Null),
                 "deleted" => (json!("Replaced"), json!({})),
+                _ if suffix.starts_with('9') => (json!("Replaced"), Value::Null),
                 _ => (json!("Replaced"), json!({"copyHistory": []})),
             };
             let details = json!({"origin": {"claim": "home/db"}, "deletion": deletion});
@@ -161,6 +177,22 @@ mod tests {
             assert!(select(ids, "home/db").unwrap_err().to_string().contains("--from a:pvc-1.copy "));
             assert_eq!(select(ids, "a:pvc-1.copy").unwrap(), "a:pvc-1.copy");
         }
+    }
+
+    #[test]
+    fn replaced_directory_is_offered_but_never_chosen() {
+        let claim = ClaimName { namespace: "home".to_owned(), name: "db".to_owned() };
+        let select = |ids: &[&str], name| {
+            survey(ids, json!([{"metadata": {"name": "pvc-2"}}]))
+                .select_for_undeletion(&claim, name)
+                .map(full_id)
+        };
+        for id in ["pvc-2.9", "pvc-2.9.epoch-4"] {
+            assert!(select(&[id], "home/db").unwrap_err().to_string().contains(&format!("--from a:{id} ")));
+            assert_eq!(select(&[id, "pvc-1.deleted"], "home/db").unwrap(), "a:pvc-1.deleted");
+        }
+        assert_eq!(select(&["pvc-2.9"], "a:pvc-2.9").unwrap(), "a:pvc-2.9");
+        assert!(select(&["pvc-2.9.changed"], "a:pvc-2.9.changed").is_err(), "it has only some files");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Deleted volumes on real files.
 
-use volume_rules::{NodeData, VolumeSurvey, new_undeletion};
+use volume_rules::{NodeData, VolumeStorage, VolumeSurvey, new_undeletion};
 
 use super::*;
 
@@ -64,6 +64,17 @@ fn directory_and_copy_come_back_and_new_data_is_kept() {
             assert_eq!(fs::read_to_string(node.list_replaced()[0].join("file")).unwrap(), "new");
         }
     }
+}
+
+#[test]
+fn replaced_directory_comes_back() {
+    let node = TestNode::new();
+    node.write("file", "earlier");
+    node.volumes.files(&volume(0), &node.directory).put_directory_aside().unwrap();
+    assert_eq!(node.activate_over_new_data(&node.request_undeletion("pvc-1")).unwrap(), "earlier");
+    let [replaced] = &node.list_replaced()[..] else { panic!("{:?}", node.list_replaced()) };
+    assert_eq!(replaced.extension().unwrap(), "epoch-5");
+    assert_eq!(fs::read_to_string(replaced.join("file")).unwrap(), "new");
 }
 
 #[test]
