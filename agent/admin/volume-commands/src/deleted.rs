@@ -15,12 +15,13 @@ use serde_json::json;
 use sys::format_size;
 use volume_rules::{
     DeletedVolumeSpec, ENFORCE_SIZE_ANNOTATION, HOSTNAME_LABEL, LocalVolume, NodeData,
-    PROVISIONED_BY_ANNOTATION, TRANSFER_ANNOTATION, VolumeSurvey, is_reclaimed, new_undeletion,
+    PROVISIONED_BY_ANNOTATION, TRANSFER_ANNOTATION, VolumeSurvey, VolumeTransfer, is_reclaimed,
+    new_undeletion,
 };
 
 use self::selection::{DeletedDataSurvey, describe_data, full_id};
 use crate::inventory::{ClaimedVolume, SurveyQuery, list_volumes, summarize_deleted, survey_nodes};
-use crate::{POLL_INTERVAL, VolumeCommand, new_request_id};
+use crate::{POLL_INTERVAL, VolumeCommand, delete_unneeded_secrets, new_request_id};
 
 /// `helm uninstall` returns while the pods are still ending, and the claim is deleted after them.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,7 +31,7 @@ fn new_reserved_volume(
     claim: &ClaimName,
     spec: &DeletedVolumeSpec,
     data: &NodeData,
-) -> Result<ClaimedVolume> {
+) -> Result<(ClaimedVolume, VolumeTransfer)> {
     let name = format!("pvc-{}", new_request_id());
     // The spec comes from a node, which must not choose the directory of another volume.
     ensure!(
@@ -64,7 +65,7 @@ fn new_reserved_volume(
         .annotations
         .get_or_insert_default()
         .insert(TRANSFER_ANNOTATION.to_owned(), transfer.to_annotation());
-    Ok(ClaimedVolume { claim: claim.clone(), volume, object })
+    Ok((ClaimedVolume { claim: claim.clone(), volume, object }, transfer))
 }
 
 impl VolumeCommand<'_> {
@@ -164,7 +165,7 @@ impl VolumeCommand<'_> {
             })?;
             owner = self.find_volume(claim).await?;
         }
-        self.request_recovery(&owner, &new_undeletion(new_request_id(), &survey, &owner.volume, data))
+        self.request_recovery(&owner, &new_undeletion(new_request_id(), &survey, &owner.volume, data), data)
             .await?;
         if survey.data_of(&owner.volume).any(NodeData::is_usable) {
             self.progress.report(
@@ -177,7 +178,7 @@ impl VolumeCommand<'_> {
                 format_size(limit)
             ));
         }
-        Ok(())
+        self.wait_for_secrets(&owner).await
     }
 
     async fn reserve_for_claim(&self, claim: &ClaimName, data: &NodeData) -> Result<()> {
@@ -190,7 +191,7 @@ impl VolumeCommand<'_> {
         let spec = spec.with_context(|| {
             format!("the claim {claim} does not exist: create it, and repeat this command")
         })?;
-        let mut owner = new_reserved_volume(claim, spec, data)?;
+        let (mut owner, transfer) = new_reserved_volume(claim, spec, data)?;
         // Nodes may not read mount options, so they come from the class again.
         let classes = ResourceApi::<StorageClass>::all(self.client.clone()).list(&Default::default()).await?;
         let class = classes.into_iter().find(|class| class.metadata.name.as_ref() == Some(&spec.class));
@@ -199,6 +200,7 @@ impl VolumeCommand<'_> {
             .create(&owner.object)
             .await
             .context("cannot create the volume")?;
+        self.request_secrets(&owner, &transfer, data).await?;
         self.follow_transfer(&owner, &data.node).await.context("the recovery is not complete")?;
         self.progress.report(format!(
             "The data waits on {} for the claim {claim}. Install the application again, or create the claim. \
@@ -227,6 +229,6 @@ impl VolumeCommand<'_> {
             self.progress.report(format!("Erased {name}: {}", describe_data(data)));
         }
         found.describe_silent_nodes().inspect(|text| self.progress.report(format!("warning: {text}")));
-        Ok(())
+        delete_unneeded_secrets(&self.client).await
     }
 }

@@ -97,6 +97,7 @@ pub(super) async fn list_nodes(client: &ApiClient) -> Result<Vec<Node>> {
 
 #[derive(Clone, Copy)]
 pub(super) enum SurveyQuery {
+    Inventory,
     Usage,
     History,
     UsageAndHistory,
@@ -108,6 +109,7 @@ pub(super) async fn survey_nodes(client: &ApiClient, query: SurveyQuery) -> Resu
 
 pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQuery) -> VolumeSurvey {
     let query = match query {
+        SurveyQuery::Inventory => "usage=false",
         SurveyQuery::Usage => "usage=true",
         SurveyQuery::History => "history=true",
         SurveyQuery::UsageAndHistory => "usage=true&history=true",

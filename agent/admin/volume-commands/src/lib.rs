@@ -7,6 +7,7 @@ mod deleted;
 mod former_copies;
 mod inventory;
 mod recovery;
+mod secrets;
 mod verification;
 
 use std::time::Duration;
@@ -28,6 +29,7 @@ use volume_rules::{
 pub use self::applications::delete_pods_of_claim;
 pub use self::inventory::{ClaimedVolume, list_volumes};
 use self::inventory::{SurveyQuery, add_setting_problems, ask_nodes, describe_volumes, list_nodes};
+pub use self::secrets::{delete_unneeded_secrets, sync_volume_secrets};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

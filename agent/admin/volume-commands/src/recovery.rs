@@ -179,13 +179,14 @@ impl VolumeCommand<'_> {
     ) -> Result<()> {
         let transfer =
             new_recovery(new_request_id(), TransferKind::Recovery, survey, &[(&owner.volume, data)]);
-        self.request_recovery(owner, &transfer).await
+        self.request_recovery(owner, &transfer, data).await
     }
 
     pub(super) async fn request_recovery(
         &self,
         owner: &ClaimedVolume,
         transfer: &VolumeTransfer,
+        data: &NodeData,
     ) -> Result<()> {
         let (claim, volume, node) = (&owner.claim, &owner.volume, &transfer.node);
         let request = |current: &LocalVolume| {
@@ -194,10 +195,11 @@ impl VolumeCommand<'_> {
             Ok(Some(VolumeChange::set_transfer(current, transfer.clone())))
         };
         self.change_volume(&volume.name, request).await?;
+        self.request_secrets(owner, transfer, data).await?;
         self.follow_transfer(owner, node).await.context("the recovery is not complete")?;
         self.progress.report(format!("Recovered {claim} on {node}"));
         let nodes = Vec::from_iter(self.find_ready_node(node).await);
-        let survey = ask_nodes(&self.client, &nodes, SurveyQuery::History).await;
+        let survey = ask_nodes(&self.client, &nodes, SurveyQuery::Inventory).await;
         if let Some(data) =
             survey.data_of(volume).find(|data| data.stored.replaced_epoch() == Some(volume.placement.epoch))
         {

@@ -8,3 +8,4 @@ pub(crate) mod settings;
 mod store_records;
 mod store_waits;
 pub(crate) mod update_window;
+pub(crate) mod volume_secrets;

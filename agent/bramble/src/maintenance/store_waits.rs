@@ -6,7 +6,7 @@ use store::{Kv, Revision, StoreStatus};
 use tokio::sync::watch;
 
 /// The store ends a watch when it replaces its state, and when it closes.
-const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
+pub(super) const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
 
 /// Starts a task for each term in which this node leads, and drops the task at the term's end. Returns when the store closes.
 pub(super) async fn run_while_leading<F: Future<Output = ()>>(

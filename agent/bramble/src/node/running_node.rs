@@ -35,6 +35,7 @@ use crate::maintenance::certificates::start_site_certificates;
 use crate::maintenance::ledger::LedgerService;
 use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
+use crate::maintenance::volume_secrets::start_volume_secrets;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
 use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::node_address::is_address_in_ranges;
@@ -190,6 +191,7 @@ impl RunningNode {
         );
         let address_section = starter.start_settings(backups.clone())?;
         start_site_certificates(&plane, &config.data_dir);
+        start_volume_secrets(&plane);
         starter.start_upgrader();
         starter.start_outcome_reports(&kubelet, &pod_network, &metrics);
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);

@@ -23,10 +23,15 @@ fn run_helm(cluster: &TestCluster, arguments: &str) {
 fn write_chart(cluster: &TestCluster) {
     let chart = cluster.host_directory().join("chart");
     std::fs::create_dir_all(chart.join("templates")).expect("a directory");
-    let manifest = application_manifest(&json!({"bramble.io/copy-interval": "5s"}), &database_pod_spec());
+    let mut spec = database_pod_spec();
+    spec["containers"][0]["envFrom"] = json!([{"secretRef": {"name": "db"}}]);
+    let manifest = application_manifest(&json!({"bramble.io/copy-interval": "5s"}), &spec);
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"},
+        "stringData": {"password": "{{ randAlpha 12 }}"}});
     let description = json!({"apiVersion": "v2", "name": "db", "version": "1.0.0"});
     for (name, content) in [
         ("Chart.yaml", &description),
+        ("templates/secret.yaml", &secret),
         ("templates/claim.yaml", &manifest["items"][0]),
         ("templates/app.yaml", &manifest["items"][1]),
     ] {
@@ -41,6 +46,9 @@ fn wait_for_status(cluster: &TestCluster, condition: &str, is_met: impl Fn(&Valu
     });
 }
 
+const PRINT_PASSWORD: &str = "kubectl exec deploy/app -- sh -c 'echo $password'";
+const LIST_KEPT_SECRETS: &str = "kubectl -n bramble-volume-secrets get secrets -o name";
+
 fn reports_earlier_data(status: &Value) -> bool {
     let mut problems = status["problems"]["items"].as_array().into_iter().flatten();
     problems.any(|problem| problem["id"].as_str().is_some_and(|id| id.contains("EarlierDataExists")))
@@ -53,10 +61,12 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     cluster.run(1, "kubectl cordon node1 node3");
     run_helm(&cluster, "install db ./chart");
     assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
+    let password = cluster.run(1, PRINT_PASSWORD);
     cluster.run(1, "kubectl uncordon node3 && kubectl cordon node2");
     cluster.wait_for_volumes(1, "the volume has a copy", |list| {
         list.volumes[0].copy.as_ref().is_some_and(|copy| copy.age_seconds.is_some())
     });
+    let first_volume = cluster.list_volumes(1).unwrap().volumes.remove(0).volume;
     run_helm(&cluster, "uninstall db");
     cluster.wait_for_volumes(1, "the directory and the copy are kept", |list| {
         list.volumes.is_empty() && list.deleted.len() == 2
@@ -70,18 +80,31 @@ fn database_has_its_rows_back_after_helm_uninstall() {
         reports_earlier_data(status) && status["deletedVolumes"]["items"][0]["name"] == "data"
     });
     cluster.run(1, "kubectl exec deploy/app -- touch /data/new && kubectl uncordon node2");
+    let new_password = cluster.run(1, "kubectl get secret db -o jsonpath={.data.password}");
+    assert_ne!(cluster.run(1, PRINT_PASSWORD), password);
     cluster.run(3, "kube-config volume undelete default/data");
+    cluster.wait_for_stdout(1, PRINT_PASSWORD, &password);
+    let replaced = "kubectl -n bramble-volume-secrets get secrets -o jsonpath='{.items[*].data.replaced}'";
+    assert!(cluster.run(1, &format!("{replaced} | tr -d ' ' | base64 -d")).contains(&new_password));
     let rows = read_database_check(&cluster, "node2");
     assert!(rows.iter().all(|count| *count > 0), "{rows:?}");
     cluster.run(2, "cd /var/lib/bramble/volumes && ls .replaced/*/new && ! ls pvc-*/new");
     wait_for_status(&cluster, "the problem has ended", |status| !reports_earlier_data(status));
+    let kept = cluster.run(1, LIST_KEPT_SECRETS);
     cluster.run(1, "kube-config volume erase default/data");
+    // The present data and the replaced data keep their Secrets.
+    assert_eq!(
+        [kept, cluster.run(1, LIST_KEPT_SECRETS)].map(|names| names.contains(&first_volume)),
+        [true, false]
+    );
+    assert_eq!(cluster.run(1, LIST_KEPT_SECRETS).lines().count(), 2);
     assert!(cluster.list_volumes(1).unwrap().deleted.is_empty());
 
     // The data also comes back before its claim does.
     run_helm(&cluster, "uninstall db");
     cluster.run(1, "kube-config volume undelete data");
     run_helm(&cluster, "install db ./chart");
+    cluster.wait_for_stdout(1, PRINT_PASSWORD, &password);
     assert!(read_database_check(&cluster, "node2")[0] > rows[0]);
 
     let (volumes, name) =

@@ -53,14 +53,24 @@ fn deleted_namespace_returns_with_its_release_and_its_password() {
     wait_for_starts(cluster, &[first]);
     let service = cluster.kubectl_get("-n wiki service wiki")["spec"].take();
     let _server = enable_backups(cluster);
+    let second = &install_revision(cluster, 2);
+    wait_for_starts(cluster, &[first, second]);
     run_helm(cluster, "uninstall wiki");
     cluster.run(1, "kubectl delete namespace wiki && kubectl create configmap newer");
 
-    let output = cluster.run(1, RESTORE);
+    cluster.run(1, "kube-config volume undelete --yes wiki/pages");
+    let output = cluster.run(1, &format!("{RESTORE} --yes"));
     assert!(output.contains("secret/sh.helm.release.v1.wiki.v1"), "{output}");
+    assert!(output.contains("instead of the undeleted files"), "{output}");
     wait_for_starts(cluster, &[first, first]);
     assert_eq!(cluster.kubectl_get("-n wiki service wiki")["spec"], service);
     cluster.run(1, "kubectl get clusterrole/wiki configmap/newer");
+
+    // The undeleted files are newer than the backup, and come back with their password.
+    let undo = output.split('`').find(|text| text.contains("volume undelete")).expect(&output);
+    cluster.run(1, &format!("{undo} --yes"));
+    let starts = "kubectl -n wiki exec deploy/wiki -- sh -c 'sed -n 2p /data/starts; echo v2 $password'";
+    cluster.wait_for_stdout(1, starts, &second.repeat(2));
     // Helm refuses to change fields that have another manager.
     run_helm(cluster, UPGRADE);
 }

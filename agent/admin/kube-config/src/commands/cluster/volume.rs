@@ -131,7 +131,7 @@ fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
             ));
         }
         VolumeSubcommand::Restore { claim, .. } => (claim, "its backup".to_owned()),
-        VolumeSubcommand::Undelete { claim, .. } => (claim, "the deleted volume".to_owned()),
+        VolumeSubcommand::Undelete { claim, .. } => (claim, "the deleted volume and its Secrets".to_owned()),
         VolumeSubcommand::Recover { claim, copy_of: Some(former), force: true, .. } => {
             (claim, format!("the copy of {former}"))
         }

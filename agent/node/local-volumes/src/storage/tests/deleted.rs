@@ -1,6 +1,6 @@
 //! Deleted volumes on real files.
 
-use volume_rules::{NodeData, VolumeStorage, VolumeSurvey, new_undeletion};
+use volume_rules::{NodeData, VolumeSurvey, new_undeletion};
 
 use super::*;
 
