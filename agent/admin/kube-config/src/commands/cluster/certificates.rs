@@ -20,12 +20,13 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use self::acme_flags::AcmeFlags;
-use self::stored_settings::{POLL_INTERVAL, StoredCertificateSettings, request_retry};
+use self::stored_settings::{StoredCertificateSettings, request_retry};
 use crate::agent_request::connect_as_administrator;
 use crate::host::agent_settings::AgentSettings;
 use crate::output::json::print_json;
 
 const HOME_CA_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub struct CertificatesArgs {

@@ -1,20 +1,16 @@
 //! Changes `spec.certificates` of the object ClusterSettings.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result};
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{
     CERTIFICATE_RETRY_ANNOTATION, CertificatesSpec, OBJECT_NAME, SettingValues, settings_api,
+    wait_until_published,
 };
 use jiff::Timestamp;
 use kube_core::params::Patch;
 use kube_core::{DynamicObject, ResourceExt};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The field managers that apply files without server-side apply.
 const CLIENT_SIDE_MANAGERS: [&str; 3] = ["argocd-controller", "helm", "kubectl-client-side-apply"];
 
@@ -52,10 +48,12 @@ impl StoredCertificateSettings {
                  applying it again can undo this change."
             );
         }
-        if timeout(CONFIRMATION_TIMEOUT, wait_for_status(client, generation)).await.is_err() {
-            eprintln!("warning: the change is stored, but the leader has not confirmed it");
-        }
-        Ok(())
+        let is_observed =
+            |object: DynamicObject| object.data["status"]["observedGeneration"].as_i64() >= generation;
+        Ok(wait_until_published(|| async {
+            settings_api(client).get(OBJECT_NAME).await.is_ok_and(is_observed)
+        })
+        .await?)
     }
 }
 
@@ -66,17 +64,6 @@ pub(super) async fn request_retry(client: &ApiClient) -> Result<(), ApiError> {
 async fn patch_with_retry_request(client: &ApiClient, mut patch: Value) -> Result<DynamicObject, ApiError> {
     patch["metadata"]["annotations"][CERTIFICATE_RETRY_ANNOTATION] = Timestamp::now().to_string().into();
     settings_api(client).patch(OBJECT_NAME, &Patch::Merge(patch)).await
-}
-
-async fn wait_for_status(client: &ApiClient, generation: Option<i64>) {
-    loop {
-        sleep(POLL_INTERVAL).await;
-        if let Ok(object) = settings_api(client).get(OBJECT_NAME).await
-            && object.data["status"]["observedGeneration"].as_i64() >= generation
-        {
-            return;
-        }
-    }
 }
 
 /// Both values come from one type, so a removed field is a null in `new`.
