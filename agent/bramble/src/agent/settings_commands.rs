@@ -118,7 +118,8 @@ impl NodeAgent {
     pub(super) async fn wait_for_settings_object(&self, progress: &ProgressReporter) -> Result<()> {
         let client = self.administrator_access()?.create_client().await?;
         let spec = timeout(FIRST_SETTINGS_TIMEOUT, settings_sync::wait_for_first_status(&client)).await;
-        let copied = spec.unwrap_or_default().select(|field| self.config.shared_values.contains_key(field));
+        let mut copied = spec.unwrap_or_default();
+        copied.retain(|field, value| self.config.shared_values.get(field) == Some(value));
         if !copied.is_empty() {
             progress.report(format!(
                 "These keys of config.toml now apply to all nodes, until you remove them with `kubectl edit clustersettings`: {}",
