@@ -341,6 +341,11 @@ impl TestCluster {
     }
 }
 
+/// Returns a script that runs a command in a terminal, and types one line there. The standard output gets both outputs.
+pub fn in_terminal(command: &str, answer: &str) -> String {
+    format!("echo {answer} | script -qec '{}' /dev/null", command.replace('\'', r"'\''"))
+}
+
 fn lab_root() -> PathBuf {
     std::env::var_os("BRAMBLE_LAB").map_or_else(|| "/var/lib/bramble-lab".into(), PathBuf::from)
 }

@@ -31,7 +31,7 @@ pub mod web;
 use std::path::PathBuf;
 
 pub use api_connection::tls_config_from_kubeconfig;
-pub use cluster::{CommandOutput, TestCluster};
+pub use cluster::{CommandOutput, TestCluster, in_terminal};
 pub use node_clocks::NodeClocks;
 pub use object_api::ObjectApi;
 pub use waits::{WAIT_DEADLINE, poll_until};

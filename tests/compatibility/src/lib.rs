@@ -13,3 +13,5 @@ pub mod manual_page;
 pub mod metrics_docs;
 pub mod recorded_interfaces;
 pub mod schema_fields;
+#[cfg(test)]
+mod source_files;

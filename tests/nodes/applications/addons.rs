@@ -168,7 +168,7 @@ fn addons_are_started_and_stopped() {
 
     let error = cluster.expect_failure(1, "kube-config enable-addon heapster");
     assert!(error.contains("this addon doesn't exist: heapster"), "{error}");
-    cluster.run(1, "kube-config disable-addon monitoring sleep");
+    cluster.run(1, "kube-config disable-addon --yes monitoring sleep");
     cluster.api::<Namespace>().wait_for_deletion("monitoring");
     assert_eq!(cluster.run(1, "kube-config addons | grep -c disabled").trim(), "5");
 }

@@ -1,4 +1,4 @@
-//! Destructive commands of `kube-config` in a pseudo-terminal.
+//! Destructive commands of `kube-config` in a pseudo-terminal, and without a terminal.
 
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
@@ -11,15 +11,26 @@ const QUESTION: &str = "Type yes to continue";
 
 /// Returns a script that runs `kube-config` in a terminal, and types one line there.
 fn in_terminal(arguments: &str, answer: &str) -> String {
-    format!("echo {answer} | script -qec 'kube-config {arguments}' /dev/null")
+    tests::in_terminal(&format!("kube-config {arguments}"), answer)
 }
 
 /// Answers the question of a command with Enter, and returns what the terminal shows.
 #[track_caller]
-fn decline(cluster: &TestCluster, arguments: &str) -> String {
+fn decline_in_terminal(cluster: &TestCluster, arguments: &str) -> String {
     let output = cluster.try_run(1, &in_terminal(arguments, ""));
     assert!(output.code == 1 && output.stdout.contains(QUESTION), "{arguments}: {output:?}");
     output.stdout
+}
+
+/// Also checks that the command refuses without a terminal, even if a pipe says yes, and names the same loss.
+#[track_caller]
+fn decline(cluster: &TestCluster, arguments: &str) -> String {
+    let question = decline_in_terminal(cluster, arguments);
+    let output = cluster.try_run(1, &format!("echo yes | kube-config {arguments}"));
+    let loss = output.stderr.split_once("add --yes:\n").map_or("", |(_, loss)| loss);
+    assert!(output.code == 1 && !loss.is_empty(), "{arguments}: {output:?}");
+    assert!(loss.lines().all(|line| question.contains(line)), "{loss}\n{question}");
+    question
 }
 
 fn list_named_objects(question: &str) -> Vec<&str> {
@@ -34,7 +45,7 @@ fn check_addons(cluster: &TestCluster) {
     apply_manifest(cluster, &middleware.to_string());
     assert_eq!(list_named_objects(&decline(cluster, "disable-addon traefik")), ["Middleware default/login"]);
     assert_eq!(
-        list_named_objects(&decline(cluster, "disable-addon monitoring --json >/dev/null 2>&1")),
+        list_named_objects(&decline_in_terminal(cluster, "disable-addon monitoring --json >/dev/null 2>&1")),
         [
             "PersistentVolumeClaim monitoring/grafana",
             "PersistentVolumeClaim monitoring/victoria-metrics",
@@ -61,14 +72,14 @@ fn check_backup_files(cluster: &TestCluster) {
     for verb in ["enable", "run", "list", "off"] {
         let hint = format!("kube-config auto-backup {verb}");
         assert!(decline(cluster, &format!("backup {verb}")).contains(&hint));
-        let script = format!("test ! -e {verb} && kube-config backup {verb} 2>&1 && test -s {verb}");
-        assert!(cluster.run(1, &script).contains(&hint));
+        cluster.run(1, &format!("test ! -e {verb} && kube-config backup {verb} --yes && test -s {verb}"));
     }
     assert!(cluster.expect_failure(1, "kube-config backup enable /mnt").contains("auto-backup enable"));
     assert!(!cluster.run(1, &in_terminal("backup cluster.backup", "")).contains(QUESTION));
     cluster.run(1, "sha256sum cluster.backup >sums");
     decline(cluster, "backup cluster.backup");
     decline(cluster, "support-bundle cluster.backup");
+    decline(cluster, "volume export data cluster.backup");
     cluster.run(1, "sha256sum --check sums");
 }
 
@@ -84,7 +95,7 @@ fn check_nightly_backups(cluster: &TestCluster) {
 }
 
 #[test]
-fn destructive_commands_ask_only_in_a_terminal() {
+fn destructive_commands_need_an_answer_or_the_yes_flag() {
     let cluster = &TestCluster::start("confirm", "--nodes 1");
     check_addons(cluster);
     check_backup_files(cluster);
@@ -97,13 +108,19 @@ fn destructive_commands_ask_only_in_a_terminal() {
         "image prune",
         "enable-master --from-copy",
         "first-boot --again",
+        "change-ranges",
+        "volume recover data",
+        "disable-node",
+        "disable-node --force",
     ] {
         assert!(decline(cluster, arguments).contains("nothing was changed"), "{arguments}");
     }
-    cluster.run(1, "kube-config disable-node");
-    decline(cluster, "auto-backup restore key.txt");
-    assert!(decline(cluster, "restore --replace node7 cluster.backup").contains("node7"));
+    assert!(cluster.run(1, "kube-config disable-node --yes").contains("volumes stay on this node's disk"));
+    decline_in_terminal(cluster, "auto-backup restore key.txt");
+    assert!(decline_in_terminal(cluster, "restore --replace node7 cluster.backup").contains("node7"));
+    decline(cluster, "restore --force cluster.backup");
     cluster.wait_for_agent_without_role(1);
-    cluster.run(1, &in_terminal("restore cluster.backup", "yes"));
+    // No cluster runs, so the restore loses nothing.
+    cluster.run(1, "kube-config restore - <cluster.backup");
     cluster.wait_for_ready_node(1);
 }

@@ -36,7 +36,10 @@ impl<'a> ReaderTerminal<'a> {
             cd '{directory}'
             export KUBECONFIG=/dev/null
             in_lan() {{ nsenter --net=/run/netns/{name}-lan "$@"; }}
-            ssh() {{ '{root}/hack/node' --name {name} "${{1//[^0-9]/}}" "${{@:2}}"; }}
+            on_node() {{ '{root}/hack/node' --name {name} "${{1//[^0-9]/}}" "${{@:2}}"; }}
+            ssh() {{
+                if [ "$1" = -t ]; then echo yes | on_node "$2" script -qec "${{*:3}}" /dev/null; else on_node "$@"; fi
+            }}
             kubectl() {{ in_lan timeout 180 '{kubectl}' "$@"; }}
             site_address() {{
                 in_lan /usr/bin/python3 -B '{root}/tests/clients/home_device.py' resolve {lan} shopping.local |

@@ -40,7 +40,7 @@ fn enable_backups(drill: &DrillRun<'_>) -> (LanServer, String) {
     let repository = format!("{url}{}/", drill.namespace);
     drill.run(&format!(
         "export RESTIC_REPOSITORY={repository} RESTIC_PASSWORD=password-of-the-drill; restic --no-cache init\n\
-         env | grep ^RESTIC_ | kube-config auto-backup enable --key - --at $(date -d -1hour +%R)"
+         env | grep ^RESTIC_ | kube-config auto-backup enable --yes --key - --at $(date -d -1hour +%R)"
     ));
     (server, repository)
 }
@@ -148,7 +148,7 @@ fn interrupted_restore(drill: &mut DrillRun<'_>) {
         "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: frozen},
           spec: {policyName: frozen, validationActions: [Deny]}}",
     );
-    drill.run(&format!("! kube-config auto-backup restore --namespace {}", drill.namespace));
+    drill.run(&format!("! kube-config auto-backup restore --yes --namespace {}", drill.namespace));
     drill.run("kubectl delete validatingadmissionpolicybinding frozen");
     drill.repair();
 }

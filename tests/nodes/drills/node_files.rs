@@ -25,7 +25,7 @@ fn lost_kubeconfig(drill: &mut DrillRun<'_>) {
 
 fn lost_storage_keys(drill: &mut DrillRun<'_>) {
     drill.run("kubectl create secret generic db --from-literal=password=horse");
-    drill.run("kube-config backup /root/good.backup");
+    drill.run("kube-config backup --yes /root/good.backup");
     drill.cluster.change_data_directory(1, "rm -rf copies pki/second-copies pki/storage-keys.*");
     drill.knows(OwnerInput::BackupFile, "/root/good.backup");
     probe_command(drill, "kubectl --request-timeout=5s -n lost-storage-keys get secret db");

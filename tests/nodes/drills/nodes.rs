@@ -136,7 +136,7 @@ fn encryption_fails(drill: &mut DrillRun<'_>) {
     if drill.cluster.try_run(1, "unshare --net ip link add test type wireguard").code == 0 {
         drill.cluster.wait_for_success(1, SHOW_LINK);
         drill.cluster.wait_for_healthy_agent(2);
-        drill.run_on(2, "kube-config disable-node");
+        drill.run_on(2, "kube-config disable-node --yes");
         drill.probe(|cluster| cluster.try_run(1, SHOW_LINK).code == 0);
         drill.can_correct_file(FILE, &enable);
     } else {

@@ -138,9 +138,10 @@ fn all_nodes_follow_new_ranges() {
         cluster.wait_for_fault(node, ProblemKind::RangeOverlap.reason(), "10.1.0.0/16 for pods");
     }
     let follower = 3 - cluster.wait_for_leader(1);
-    let error = cluster.expect_failure(follower, "kube-config change-ranges --cluster-cidr 10.42.0.0/23");
+    let error =
+        cluster.expect_failure(follower, "kube-config change-ranges --yes --cluster-cidr 10.42.0.0/23");
     assert!(error.contains("too small"), "{error}");
-    cluster.run(follower, "kube-config change-ranges --service-cidr 10.43.0.0/24");
+    cluster.run(follower, "kube-config change-ranges --yes --service-cidr 10.43.0.0/24");
     wait_for_ranges(cluster, "10.97", "10.43.0", 1..=2);
     cluster.run_node_actions(3, "--start");
     move_to_network(cluster, "10.1.0", 3..=3);

@@ -139,7 +139,7 @@ fn check_traefik_class(client: &IngressClient<'_>) {
         &format!("--cert {0}/alice.crt --key {0}/alice.key {route}", client.directory),
         "application /y 0",
     );
-    cluster.run(1, "kube-config disable-addon traefik");
+    cluster.run(1, "kube-config disable-addon --yes traefik");
     for group in ["traefik.io", "traefik.containo.us"] {
         cluster.api::<CustomResourceDefinition>().wait_for_deletion(&format!("middlewares.{group}"));
     }

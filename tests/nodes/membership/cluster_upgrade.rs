@@ -24,7 +24,7 @@ fn worker_directs_an_upgrade_after_a_backup() {
         std::fs::copy(format!("{fixtures}/{name}"), cluster.working_dir_on_host(2).join(target)).unwrap();
     }
 
-    let output = cluster.run(2, "kube-config upgrade --cluster --keys keys --index index.json");
+    let output = cluster.run(2, "kube-config upgrade --cluster --yes --keys keys --index index.json");
     for text in ["state was copied first", "node1: draining", "1 of 2 nodes are done"] {
         assert!(output.contains(text), "{text:?} is missing in:\n{output}");
     }

@@ -72,7 +72,7 @@ fn check_deleted_node_stays_away(cluster: &TestCluster) {
     cluster.wait_for_ready_nodes(other_node, 3);
     cluster.wait_for_healthy_agent(node);
     delete_node();
-    cluster.run(node, "kube-config disable-node");
+    cluster.run(node, "kube-config disable-node --yes");
 }
 
 fn wait_for_other_leader(cluster: &TestCluster, node: usize, old_leader: usize) {

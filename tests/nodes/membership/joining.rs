@@ -48,7 +48,7 @@ fn check_helm_on_node(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_healthy_agent(1);
     cluster.wait_for_success(1, "test -s .kube/config");
-    cluster.run(1, "kube-config disable-node && test ! -e .kube/config && kube-config enable-master");
+    cluster.run(1, "kube-config disable-node --yes && test ! -e .kube/config && kube-config enable-master");
     // Package registries offer helm for this architecture only.
     if cfg!(target_arch = "x86_64") {
         let helm = tests::repository_root().join("out/clients/helm");
@@ -86,7 +86,7 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     let output = cluster.run(3, &format!("kube-config enable-worker second.home --token {}", token.trim()));
     assert!(output.contains(&format!("Using master ip: {node2_address}")), "{output}");
     cluster.wait_for_ready_nodes(1, 3);
-    cluster.run(3, "kube-config disable-node");
+    cluster.run(3, "kube-config disable-node --yes");
     assert!(cluster.run(3, "kube-config info").contains("role: none"));
     cluster.api::<Node>().wait_for_deletion("node3");
 }

@@ -17,7 +17,7 @@ fn agent_retries_until_port_is_free() {
     assert!(info.contains("problem: the status page cannot listen on port 7443"), "{info}");
     let error = cluster.expect_failure(1, "kube-config enable-master");
     assert!(error.contains("this node is a master of a cluster already"), "{error}");
-    let error = cluster.expect_failure(1, "kube-config disable-node");
+    let error = cluster.expect_failure(1, "kube-config disable-node --yes");
     assert!(error.contains("port 7443") && error.contains("--force"), "{error}");
     cluster.release_port("1", &server);
     cluster.wait_for_healthy_agent(1);
@@ -38,9 +38,9 @@ fn node_can_leave_failed_cluster_with_force() {
     assert!(status.contains("\"leader\":\"node1\""), "{status}");
     cluster.run(1, "kubectl run keeps --image=busybox:latest --restart=Never -- sleep 600");
     cluster.run_node_actions(1, "--kill");
-    let error = cluster.expect_failure(2, "timeout 180 kube-config disable-node");
+    let error = cluster.expect_failure(2, "timeout 180 kube-config disable-node --yes");
     assert!(error.contains("the cluster") && error.contains("--force"), "{error}");
-    let output = cluster.run(2, "kube-config disable-node --force");
+    let output = cluster.run(2, "kube-config disable-node --yes --force");
     assert!(output.contains("The cluster was not told") && output.contains("services disabled"), "{output}");
     assert!(cluster.run(2, "kube-config info").contains("role: none"));
     let network_state = cluster.run(2, "ip -o link; ip route show table all; nft list tables");
@@ -58,7 +58,7 @@ fn node_can_leave_failed_cluster_with_force() {
     assert_eq!(output.code, 0, "{}", output.stderr);
     cluster.run_node_actions(1, "--start");
     cluster.wait_for_fault(1, "start", "cannot open the cluster's state on this node");
-    cluster.run(1, "kube-config disable-node --force");
+    cluster.run(1, "kube-config disable-node --yes --force");
     assert!(!cluster.run(1, "ls /var/lib/bramble").contains("node.json"));
     // This address overlaps with the default range of service addresses, so Bramble has to choose a different
     // range.
@@ -78,7 +78,7 @@ fn replaced_node_can_leave_without_force() {
     cluster.run(
         2,
         "kill -STOP $(cat /run/agent.pid) && cp -a /var/lib/bramble /var/lib/old && \
-         kill -CONT $(cat /run/agent.pid) && kube-config disable-node",
+         kill -CONT $(cat /run/agent.pid) && kube-config disable-node --yes",
     );
     // A join that is refused must not change the cluster.
     cluster.run(2, "ip address add 10.0.5.1/16 dev eth0");
@@ -92,7 +92,7 @@ fn replaced_node_can_leave_without_force() {
     cluster.run(2, "kill -STOP $(cat /run/agent.pid) && cd /var/lib && mv bramble new && mv old bramble");
     cluster.run_node_actions(2, "--kill-agent");
     cluster.wait_for_fault(2, "membership", "another node joined with its name");
-    cluster.run(2, "kube-config disable-node");
+    cluster.run(2, "kube-config disable-node --yes");
     assert!(cluster.run(2, "kube-config info").contains("role: none"));
     assert!(
         cluster.api::<Node>().get_opt("node2").is_some(),
@@ -140,12 +140,12 @@ fn check_drain_before_node_leaves(cluster: &TestCluster) {
     cluster.run(1, "kubectl uncordon node1 && kubectl uncordon node3");
     cluster.run(1, "kubectl create poddisruptionbudget mover --selector=app=mover --min-available=1");
     // The drain cannot succeed, so its timeout only says when the command gives up.
-    let error = cluster.expect_failure(2, "kube-config disable-node --drain-timeout 3");
+    let error = cluster.expect_failure(2, "kube-config disable-node --yes --drain-timeout 3");
     assert!(error.contains("default/mover-") && error.contains("--skip-drain"), "{error}");
     let spec = cluster.api::<Node>().get("node2").spec.unwrap_or_default();
     assert_ne!(spec.unschedulable, Some(true), "the node has to stay and to be uncordoned");
     cluster.run(1, "kubectl delete poddisruptionbudget mover");
-    let output = cluster.run(2, "kube-config disable-node");
+    let output = cluster.run(2, "kube-config disable-node --yes");
     assert!(output.contains("Draining node2") && output.contains("default/mover-"), "{output}");
     assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     cluster.wait_for_deployment("mover", 1);

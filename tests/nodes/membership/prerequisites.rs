@@ -92,7 +92,7 @@ fn check_volatile_data_directory(cluster: &TestCluster) {
     cluster.run(1, "kube-config check | grep '^warning  disk .*is in memory'");
     let output = cluster.run(1, "kube-config enable-master 2>&1");
     assert!(output.contains("warning: /var/lib/bramble is in memory"), "{output}");
-    cluster.run(1, "kube-config disable-node --force && umount -l /var/lib");
+    cluster.run(1, "kube-config disable-node --yes --force && umount -l /var/lib");
     restart_agent_without_role(cluster, 1);
 }
 

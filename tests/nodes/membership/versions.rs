@@ -104,7 +104,10 @@ fn restore_old_backup(cluster: &TestCluster) {
         config_maps.filter_map(|object| object.metadata.name).any(|name| name.starts_with("upgrade-"))
     };
     assert!(has_written_objects());
-    cluster.run(3, "kube-config disable-node --skip-drain && kube-config restore --force /root/old.backup");
+    cluster.run(
+        3,
+        "kube-config disable-node --yes --skip-drain && kube-config restore --force --yes /root/old.backup",
+    );
     // Node 3 may have led the old cluster too, so only the state shows that node 1 follows the restored one.
     cluster.wait_until("the objects that are newer than the backup are gone", |_| {
         (!has_written_objects()).then_some(())

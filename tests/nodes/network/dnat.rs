@@ -61,7 +61,7 @@ fn kernel_passes_connections_to_the_only_endpoint() {
         let output = client.join().expect("the client ends");
         assert_eq!(output.stdout, page, "the connection has survived all changes: {}", output.stderr);
     });
-    cluster.run(1, "kube-config disable-node --skip-drain");
+    cluster.run(1, "kube-config disable-node --yes --skip-drain");
     cluster.expect_failure(1, LIST_TABLE);
 }
 

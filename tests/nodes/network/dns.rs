@@ -361,7 +361,7 @@ fn check_systemd_resolved(cluster: &TestCluster, upstream: &str) {
     // The node leaves its cluster, and its programs use the name servers of the network again.
     cluster.run(1, REPLACE_RESOLV_CONF);
     cluster.wait_for_success(1, HAS_NODE_RESOLVER);
-    cluster.run(1, "kube-config disable-node --force");
+    cluster.run(1, "kube-config disable-node --yes --force");
     assert_eq!(cluster.run(1, "cat /etc/resolv.conf"), cluster.run(1, "cat resolv.conf"));
     assert!(!cluster.run(1, "resolvectl domain").contains("~svc"));
 }

@@ -426,6 +426,6 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
 
     check_cable_and_wifi(cluster);
 
-    cluster.run(1, &format!("kube-config cluster-address {address} && kube-config disable-node"));
+    cluster.run(1, &format!("kube-config cluster-address {address} && kube-config disable-node --yes"));
     assert!(!has_address(cluster, 1, &address));
 }

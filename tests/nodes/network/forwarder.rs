@@ -191,7 +191,7 @@ fn check_killed_forwarder(cluster: &TestCluster, cluster_ip: &str) {
 
 /// A node that leaves its cluster has neither a forwarder nor the namespace of the cluster IPs.
 fn check_disabled_node(cluster: &TestCluster) {
-    cluster.run(2, "kube-config disable-node --skip-drain");
+    cluster.run(2, "kube-config disable-node --yes --skip-drain");
     cluster.expect_failure(2, "pgrep -x bramble-forward");
     cluster.expect_failure(2, "ls /run/bramble/services.netns /run/bramble/forwarder.sock");
 }

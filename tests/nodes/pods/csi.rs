@@ -418,13 +418,13 @@ fn check_nodes_leave(csi: &CsiCluster) {
     let volume = csi.wait_for_calls("node1", "csi-", "Publish")[0]["volume_id"].clone();
     csi.wait_for_log(text_of(&volume), "kept\n");
     csi.cluster.wait_for_ready_pods("app=user", 2);
-    csi.cluster.run(2, "kube-config disable-node");
+    csi.cluster.run(2, "kube-config disable-node --yes");
     csi.wait_for_calls("node2", "csi-", "Publish Unpublish");
 
     csi.set_fault("node1.busy", true);
-    let error = csi.cluster.expect_failure(1, "kube-config disable-node");
+    let error = csi.cluster.expect_failure(1, "kube-config disable-node --yes");
     assert!(error.contains("these CSI volumes are still mounted: data"), "{error}");
-    csi.cluster.run(1, "kube-config disable-node --force");
+    csi.cluster.run(1, "kube-config disable-node --yes --force");
     assert_eq!(
         csi.cluster.run(1, "find /var/lib/kubelet -name pods -o -name kubelet.sock; grep /var/lib/kubelet/ /proc/mounts || true"),
         ""

@@ -107,7 +107,7 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull"]);
 
     fill_disk(cluster, BELOW_RESERVE);
-    cluster.run(1, "kubectl delete pod saved && kube-config volume restore saved --at $(date +%F)");
+    cluster.run(1, "kubectl delete pod saved && kube-config volume restore --yes saved --at $(date +%F)");
     assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull", "restore"]);
 
     fill_disk(cluster, BELOW_HARD_THRESHOLD);

@@ -43,7 +43,7 @@ fn loaded_images_run_without_a_registry() {
 /// Of a pulled image and two loaded ones, only the pulled one is removed, and only if it is neither used nor pinned.
 fn check_prune(cluster: &TestCluster) {
     let assert_pruned = |count: usize| {
-        let output = cluster.run(1, "kube-config image prune");
+        let output = cluster.run(1, "kube-config image prune --yes");
         assert!(output.contains(&format!("Unused images removed: {count}\n")), "{output}");
     };
     cluster.run(1, "kubectl run pulled --image=busybox --restart=Never -- sleep 600");
@@ -69,7 +69,7 @@ fn wait_for_image_users(cluster: &TestCluster, name: &str, pods: &[&str]) {
 
 /// Pins and removes the image of the pod `loaded`.
 fn check_image_commands(cluster: &TestCluster) {
-    let error = cluster.expect_failure(1, &format!("kube-config image rm {IMAGE}"));
+    let error = cluster.expect_failure(1, &format!("kube-config image rm --yes {IMAGE}"));
     assert!(error.contains("default/loaded"), "{error}");
     cluster.run(1, &format!("kube-config image pin {IMAGE}"));
     let table = cluster.run(1, "kube-config image ls");
@@ -86,7 +86,7 @@ fn check_image_commands(cluster: &TestCluster) {
     cluster.run(1, &format!("kube-config image unpin {IMAGE}"));
     cluster.run(1, "kubectl delete pod loaded --now");
     wait_for_image_users(cluster, IMAGE, &[]);
-    let output = cluster.run(1, &format!("kube-config image rm {IMAGE}"));
+    let output = cluster.run(1, &format!("kube-config image rm --yes {IMAGE}"));
     assert!(output.contains("Removed image"), "{output}");
     let table = cluster.run(1, "kube-config image ls");
     assert!(!table.contains(IMAGE), "{table}");

@@ -129,12 +129,14 @@ fn databases_continue_from_copies_after_power_cuts() {
     assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
     wait_for_new_copy(&cluster, "node3");
     assert!(
-        cluster.expect_failure(1, "kube-config volume recover data").contains("node2 still has the volume")
+        cluster
+            .expect_failure(1, "kube-config volume recover --yes data")
+            .contains("node2 still has the volume")
     );
 
     kill_node(&cluster, 2);
     assert!(cluster.expect_failure(1, "kube-config volume move data node3").contains("volume recover"));
-    let output = cluster.run(1, "kube-config volume recover default/data");
+    let output = cluster.run(1, "kube-config volume recover --yes default/data");
     assert!(
         output.contains("is on node3, and is ") && output.contains("Recovered default/data on node3"),
         "{output}"
@@ -166,7 +168,9 @@ fn databases_continue_from_copies_after_power_cuts() {
     cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after- bramble.io/copy-interval-");
     start_node(&cluster, 3);
     kill_node(&cluster, 2);
-    assert!(cluster.run(1, "kube-config volume recover data").contains("Returning default/data to node3"));
+    assert!(
+        cluster.run(1, "kube-config volume recover --yes data").contains("Returning default/data to node3")
+    );
     assert!(read_database_check(&cluster, "node3")[0] >= second_counts[0]);
 }
 
@@ -263,8 +267,23 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     cluster.run(2, "! ls -d /var/lib/bramble/volumes/pvc-*");
     wait_for_new_copy(&cluster, "node2");
 
-    cluster.run(1, "kubectl uncordon node1");
-    let output = cluster.run(3, "kube-config disable-node --move-volumes");
+    // No other node accepts the volume, so its node stays.
+    cluster.run(1, "kubectl cordon node2");
+    cluster.api::<Node>().wait_for("node2", "has a taint", |node| {
+        node.spec.iter().any(|spec| spec.taints.iter().any(|taints| !taints.is_empty()))
+    });
+    let error = cluster.expect_failure(3, "kube-config disable-node --yes");
+    assert!(
+        error.contains("stays in its cluster") && error.contains("no other node accepts pods"),
+        "{error}"
+    );
+    assert_complete("node3", 3);
+
+    cluster.run(1, "kubectl uncordon node1 node2");
+    cluster.api::<Node>().wait_for("node2", "has no taint", |node| {
+        node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
+    });
+    let output = cluster.run(3, "kube-config disable-node --yes");
     assert!(output.contains("Moved default/data to node2"), "{output}");
     assert_complete("node2", 4);
     wait_for_new_copy(&cluster, "node1");
@@ -295,11 +314,14 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
     wait_for_new_copy(&cluster, "node3");
     cluster.run(1, "kube-config backup old.backup");
     kill_node(&cluster, 2);
-    cluster.run(1, "kube-config volume recover data");
+    cluster.run(1, "kube-config volume recover --yes data");
     wait_for_starts("node3", 2);
 
     // Node 2 has never heard of the recovery.
-    cluster.run(1, "kube-config disable-node --force --skip-drain && kube-config restore --force old.backup");
+    cluster.run(
+        1,
+        "kube-config disable-node --yes --force --skip-drain && kube-config restore --force --yes old.backup",
+    );
     start_node(&cluster, 2);
     [2, 3].into_iter().for_each(|node| cluster.wait_for_replica(node, 1));
     cluster.wait_for_volumes(1, "the newer data is reported", |list| {
@@ -308,7 +330,7 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
             .as_ref()
             .is_some_and(|problem| problem.starts_with("node3 has data that may be newer"))
     });
-    let error = cluster.expect_failure(1, "kube-config volume recover data");
+    let error = cluster.expect_failure(1, "kube-config volume recover --yes data");
     assert!(
         error.contains("--from node2    # directory") && error.contains("--from node3    # directory"),
         "{error}"
@@ -317,7 +339,7 @@ fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
     let pod = cluster.api::<Pod>().with_labels("app=app").wait_for_any("a new pod exists", is_pod_active);
     let pod = pod.metadata.name.expect("a name");
     cluster.wait_for_event_message(&pod, "FailedMount", |message| message.contains("restored from a backup"));
-    cluster.run(1, "kube-config volume recover data --from node3");
+    cluster.run(1, "kube-config volume recover --yes data --from node3");
     wait_for_starts("node3", 3);
     wait_for_new_copy(&cluster, "node2");
 }
@@ -350,7 +372,7 @@ fn databases_survive_50_rounds_of_random_faults() {
             }
             2 => {
                 kill_node(&cluster, own);
-                cluster.run(1, "kube-config volume recover data");
+                cluster.run(1, "kube-config volume recover --yes data");
                 start_node(&cluster, own);
                 (own, other) = (other, own);
             }

@@ -95,17 +95,17 @@ fn applications_return_after_the_loss_of_one_node_and_of_all_nodes() {
     wait_for_page(cluster, "Tuesday\n");
     assert!(
         cluster
-            .expect_failure(1, "kube-config volume restore site --at 2020-01-01")
+            .expect_failure(1, "kube-config volume restore --yes site --at 2020-01-01")
             .contains("choose one of these")
     );
-    cluster.run(1, "kube-config volume restore site --at $(date +%F)");
+    cluster.run(1, "kube-config volume restore --yes site --at $(date +%F)");
     wait_for_page(cluster, "Monday\n");
     assert_eq!(cluster.run(3, "cat /var/ssd/.replaced/*/index.html"), "Tuesday\n");
 
     cluster.run_node_actions(2, "--kill");
     let command = "kube-config volume restore default/data";
     ntfy.wait_for_message(cluster, &format!("`{command}`"));
-    cluster.run(1, command);
+    cluster.run(1, &format!("{command} --yes"));
     let counts = read_database_check(cluster, "node1");
     assert!(counts[0] > 0 && counts[1] > 0, "{counts:?}");
 

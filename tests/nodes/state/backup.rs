@@ -114,7 +114,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     let survivor = start_sleeping_pod(cluster, "survivor", 2);
     cluster.wait_for_learner(2);
     assert!(cluster.run(1, "kube-config info").contains("voters: node1\nlearners: node2\n"));
-    let error = cluster.expect_failure(2, "kube-config enable-master --from-copy");
+    let error = cluster.expect_failure(2, "kube-config enable-master --from-copy --yes");
     assert!(error.contains("the cluster still has a leader"), "{error}");
     cluster.run(1, "kubectl create configmap from-node1");
     cluster.wait_for_learner(2);
@@ -125,7 +125,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     assert!(output.code == 0 && output.stderr.contains("replica has, last changed"), "{output:?}");
     cluster.run(2, "kube-config restore --check /root/cluster.backup");
 
-    cluster.run(2, "kube-config enable-master --from-copy");
+    cluster.run(2, "kube-config enable-master --from-copy --yes");
     cluster.wait_for_healthy_agent(2);
     cluster.run(2, "kubectl get configmap from-node1");
     cluster.run(2, "kubectl create configmap from-node2");
@@ -145,7 +145,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     cluster.run_node_actions(2, "--kill");
     cluster.run_node_actions(1, "--kill --start");
     cluster.wait_for_fault(1, "leader", "finds no leader");
-    cluster.run(1, "kube-config enable-master --from-copy");
+    cluster.run(1, "kube-config enable-master --from-copy --yes");
     assert_eq!(cluster.run(1, "kubectl get configmaps -o name"), config_maps);
 
     // Without its replica, the node continues with an automatic copy. The agent reports only those since the takeover.
@@ -154,7 +154,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     cluster.run(1, "kill -STOP $(cat /run/agent.pid) && rm -r /var/lib/bramble/raft");
     cluster.run_node_actions(1, "--kill-agent");
     cluster.wait_for_fault(1, "start", "--from-copy");
-    let output = cluster.run(1, "kube-config enable-master --from-copy");
+    let output = cluster.run(1, "kube-config enable-master --from-copy --yes");
     assert!(output.contains("a copy of the cluster's state"), "{output}");
     assert_eq!(cluster.run(1, "kubectl get configmaps -o name"), config_maps);
 }
@@ -178,10 +178,10 @@ fn messages_name_the_way_back_after_the_master_got_a_new_card() {
     cluster.run(1, "kube-config enable-master");
     let error = cluster.expect_failure(2, &join(1));
     assert!(error.contains("enable-master --from-copy") && !error.contains("disable-node"), "{error}");
-    let error = cluster.expect_failure(2, "kube-config enable-master --from-copy");
+    let error = cluster.expect_failure(2, "kube-config enable-master --from-copy --yes");
     assert!(error.contains("run kube-config disable-node there"), "{error}");
-    cluster.run(1, "kube-config disable-node");
-    cluster.run(2, "kube-config enable-master --from-copy");
+    cluster.run(1, "kube-config disable-node --yes");
+    cluster.run(2, "kube-config enable-master --from-copy --yes");
     cluster.wait_for_not_ready_node(2, 1);
     cluster.run(1, &join(2));
     cluster.run(2, "kubectl create configmap newest");
@@ -191,7 +191,7 @@ fn messages_name_the_way_back_after_the_master_got_a_new_card() {
     cluster.wait_for_learner(1);
     cluster.run_node_actions(2, "--kill");
     cluster.wait_for_fault(1, "leader", "finds no leader");
-    let output = cluster.run(1, "kube-config disable-node --force");
+    let output = cluster.run(1, "kube-config disable-node --yes --force");
     let copy = output.split([' ', ':']).find(|word| word.ends_with(".tar.gz")).expect(&output);
     cluster.run(1, &format!("kube-config restore {copy}"));
     cluster.run(1, "kubectl get configmap kept newest");
@@ -215,7 +215,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     cluster.run(1, "kube-config restore /root/cluster.backup");
     cluster.wait_for_fault(2, "membership", "restored from a backup that does not contain this node");
     assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
-    cluster.run(2, "kube-config disable-node --force");
+    cluster.run(2, "kube-config disable-node --yes --force");
     cluster.run(2, &format!("kube-config enable-worker {} --no-vote", cluster.node_address(1)));
     cluster.wait_for_ready_node(2);
     cluster.wait_for_healthy_agent(2);
@@ -223,7 +223,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     // A backup contains the CA's key and all Secrets, which a node without a vote must not get.
     let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
     assert!(error.contains("joined with --no-vote"), "{error}");
-    let error = cluster.expect_failure(2, "kube-config rotate-ca");
+    let error = cluster.expect_failure(2, "kube-config rotate-ca --yes");
     assert!(error.contains("added with --no-vote"), "{error}");
     check_node2_replaces_node1(cluster, &backup, &written_text);
 }

@@ -88,7 +88,7 @@ fn check_cluster_commands_without_replica(cluster: &TestCluster, node: usize) {
         cluster.run(node, &format!("kube-config {command}"));
     }
     // Only the leader can give this answer.
-    let error = cluster.expect_failure(node, "kube-config revoke-node node9");
+    let error = cluster.expect_failure(node, "kube-config revoke-node --yes node9");
     assert!(error.contains("node9"), "{error}");
 }
 
@@ -116,7 +116,7 @@ fn damaged_voter_does_not_overwrite_the_state_of_its_learner() {
     damage_log(cluster, 1, offset.trim().parse().expect("an offset"));
     cluster.wait_for_fault(1, "start", "--from-copy on one of them");
     cluster.wait_for_fault(2, "leader", "finds no leader");
-    cluster.run(2, "kube-config enable-master --from-copy");
+    cluster.run(2, "kube-config enable-master --from-copy --yes");
     cluster.run(2, "kubectl get configmap kept");
     cluster.wait_for_leader_named(1, "node2");
     cluster.wait_for_healthy_agent(1);

@@ -187,7 +187,7 @@ fn check_recovery_from_old_copies(cluster: &TestCluster) {
         volume.node == "node2" && age_of_copy_on_node1(volume).is_some()
     });
     for claim in CLAIMS {
-        cluster.run(1, &format!("kube-config volume recover {claim}"));
+        cluster.run(1, &format!("kube-config volume recover --yes {claim}"));
         check_recorded_files(cluster, claim, &wait_for_pod_on(cluster, claim, "node1"));
     }
     check_agent_log(cluster, 1);
@@ -292,9 +292,9 @@ fn check_removal(cluster: &TestCluster) {
     cluster.run(1, "kubectl delete pods,persistentvolumeclaims --all --wait=false");
     cluster.api::<Pod>().wait_for_list("all are deleted", <[_]>::is_empty);
     cluster.api::<PersistentVolumeClaim>().wait_for_deletion("data");
-    cluster.run(1, "kube-config volume erase default/data");
+    cluster.run(1, "kube-config volume erase --yes default/data");
     for image in ["loaded", "pulled"] {
-        cluster.wait_for_success(1, &format!("kube-config image rm fixture/{image}:1"));
+        cluster.wait_for_success(1, &format!("kube-config image rm --yes fixture/{image}:1"));
     }
     let list_files = "cd /var/lib/bramble && find containers pods layers images/blobs/sha256 volumes \
                       /var/log/pods /var/log/containers -mindepth 1 -maxdepth 1 ! '(' -name .replaced -empty ')'";

@@ -67,7 +67,7 @@ fn certificate_of_a_revoked_node_is_refused_at_each_port() {
         assert!(error.contains("added with --no-vote"), "{command}: {error}");
     }
     check_volumes_do_not_move_to_node2(&cluster);
-    cluster.run(1, "kube-config revoke-node node2");
+    cluster.run(1, "kube-config revoke-node --yes node2");
     for request in &REQUESTS {
         let answer = cluster.run(2, &command(request));
         assert_eq!(answer.trim(), request.answer_to_revoked_node, "{}", request.arguments);
@@ -81,6 +81,7 @@ fn check_volumes_do_not_move_to_node2(cluster: &TestCluster) {
     let fields = "spec:\n  volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]\n";
     apply_manifest(cluster, &format!("{claim}---\n{}", pod.replace("spec:\n", fields)));
     cluster.wait_for_ready_pod("db");
-    let error = cluster.expect_failure(1, "kube-config disable-node --move-volumes");
-    assert!(error.contains("no other node accepts pods and joined without --no-vote"), "{error}");
+    let error = cluster.expect_failure(1, "kube-config disable-node --yes");
+    assert!(error.contains("only voter"), "{error}");
+    assert_eq!(cluster.list_volumes(1).expect("the cluster answers").volumes[0].node, "node1");
 }

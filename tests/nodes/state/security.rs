@@ -156,12 +156,12 @@ fn stolen_node_loses_all_access() {
     let old_authentication = system_config_maps.wait_for(AUTHENTICATION_CONFIG_MAP, "exists", |_| true);
     let old_front_proxy_ca = config_map_value(&old_authentication, FRONT_PROXY_CA_KEY);
 
-    let output = cluster.run(admin, &format!("kube-config revoke-node node{thief}"));
+    let output = cluster.run(admin, &format!("kube-config revoke-node --yes node{thief}"));
     assert!(output.contains("is no longer a member") && output.contains("are being replaced"), "{output}");
     cluster.wait_for_success(thief, "test -e /root/closed");
     assert_eq!(cluster.api::<Node>().through_node(admin).get_opt(&format!("node{thief}")), None);
     assert_eq!(cluster.run(thief, request), "401");
-    let error = cluster.expect_failure(admin, &format!("kube-config revoke-node node{thief}"));
+    let error = cluster.expect_failure(admin, &format!("kube-config revoke-node --yes node{thief}"));
     assert!(error.contains("not a member"), "{error}");
 
     let failure = approve_signing_request(cluster, admin, "approved-during").expect("the request fails");
@@ -194,7 +194,7 @@ fn stolen_node_loses_all_access() {
     });
 
     // Neither the secret of the cards nor an old token is enough to join again.
-    cluster.run(thief, "kube-config disable-node --force");
+    cluster.run(thief, "kube-config disable-node --yes --force");
     let address = cluster.node_address(admin);
     let error = cluster.expect_failure(thief, &format!("kube-config enable-worker {address}"));
     assert!(error.contains("kube-config token"), "{error}");
@@ -225,8 +225,8 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     }
     // A learner has the CA, so it can start a rotation.
     cluster.wait_for_learner(2);
-    cluster.run(2, "kube-config rotate-ca");
-    let error = cluster.expect_failure(1, "kube-config rotate-ca");
+    cluster.run(2, "kube-config rotate-ca --yes");
+    let error = cluster.expect_failure(1, "kube-config rotate-ca --yes");
     assert!(error.contains("already being replaced"), "{error}");
     for node in [1, 2] {
         cluster.wait_for_agent(node, "uses the new CA", |info| {
@@ -238,7 +238,7 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     cluster.run(2, "kubectl --kubeconfig /root/old-kubeconfig --context bramble-node get nodes");
     cluster.run(1, "kubectl get nodes");
     assert_eq!(cluster.run(1, &old_request), "200");
-    cluster.run(1, "kube-config rotate-ca --finish");
+    cluster.run(1, "kube-config rotate-ca --yes --finish");
     wait_for_old_ca_refusal(cluster, 1, &old_request);
     cluster.wait_for_ready_nodes(1, 2);
     cluster.wait_for_healthy_agent(2);

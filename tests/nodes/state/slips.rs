@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use serde_json::json;
-use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::{TestCluster, in_terminal};
 
 use crate::pods::volume_copies::pod_spec;
 
@@ -31,7 +31,7 @@ fn drains_and_moves_do_not_complete_the_deletion_of_a_claim() {
     cluster.run(1, "kubectl delete pvc data-db-0 --wait=false");
     cluster.run(1, "kubectl drain node2 && kubectl uncordon node1 node2");
     assert_eq!(list_database_files(cluster), "rows\n");
-    cluster.run(2, "kube-config disable-node --move-volumes");
+    cluster.run(2, "kube-config disable-node --yes --move-volumes");
     assert_eq!(list_database_files(cluster), "rows\n");
 
     let remedy = cluster.wait_until("the deletion is a problem", |cluster| {
@@ -52,17 +52,18 @@ fn drains_and_moves_do_not_complete_the_deletion_of_a_claim() {
 fn cluster_returns_after_its_last_node_was_disabled_and_renamed() {
     let cluster = &TestCluster::start("last-node", "--nodes 1");
     start_database(cluster);
-    let refusal = cluster.try_run(1, "echo no | script -qec 'kube-config disable-node' /dev/null");
+    let refusal = cluster.try_run(1, &in_terminal("kube-config disable-node", "no"));
     assert!(refusal.code != 0 && refusal.stdout.contains("the cluster ends"), "{refusal:?}");
     // A state that cannot be saved is not deleted.
-    cluster.expect_failure(1, "touch /var/lib/bramble/ended-clusters && kube-config disable-node");
+    cluster.expect_failure(1, "touch /var/lib/bramble/ended-clusters && kube-config disable-node --yes");
     cluster.run(1, "rm /var/lib/bramble/ended-clusters");
     for name in ["node1", "attic"] {
-        let output = cluster.run(1, &format!("kubectl create configmap {name} && kube-config disable-node"));
+        let output =
+            cluster.run(1, &format!("kubectl create configmap {name} && kube-config disable-node --yes"));
         let way_back = output.lines().find(|line| line.contains("kube-config restore")).expect(&output);
         if name == "attic" {
             // The owner tries a new cluster first.
-            cluster.run(1, "kube-config enable-master && kube-config disable-node");
+            cluster.run(1, "kube-config enable-master && kube-config disable-node --yes");
             cluster.run(1, "sed -i '1i node_name = \"attic\"' /etc/bramble/config.toml");
             cluster.run_node_actions(1, "--restart-agent");
             cluster.wait_for_agent(1, "has its new name", |info| info.node == name);

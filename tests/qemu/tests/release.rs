@@ -135,8 +135,10 @@ fn move_data(guest: &mut Guest) -> Result<usize> {
 fn start_upgrade(master: &mut Guest) -> Result<()> {
     master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
     master.wait_for_output(SEARCH_STATUS_PAGE, "Bramble 1.1.0 is available", 5 * MINUTE)?;
-    master
-        .run_successfully("(kube-config upgrade --cluster </dev/null >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    master.run_successfully(
+        "(kube-config upgrade --cluster --yes </dev/null >/root/upgrade.log 2>&1 &)",
+        MINUTE,
+    )?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 5 * MINUTE).map(drop)
 }
 

@@ -261,17 +261,22 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     assert!(output.contains(&format!("Version {version} is available: {bundle_url}")), "{output}");
 
     master.wait_for_count(COUNT_OLDER_NODES, 2, 3 * MINUTE)?;
-    master.run_successfully("(kube-config upgrade --cluster </dev/null >/root/first.log 2>&1 &)", MINUTE)?;
+    master.run_successfully(
+        "(kube-config upgrade --cluster --yes </dev/null >/root/first.log 2>&1 &)",
+        MINUTE,
+    )?;
     let log = master.wait_for_output("cat /root/first.log", "node2: upgrading", 5 * MINUTE)?;
     assert!(log.contains("The cluster's state was copied first"), "{log}");
     // The agent serves the bundle, so the worker's download outlives the command.
-    master.run_successfully("kill -INT $(pgrep -fx 'kube-config upgrade --cluster')", MINUTE)?;
+    master.run_successfully("kill -INT $(pgrep -fx 'kube-config upgrade --cluster --yes')", MINUTE)?;
     master.wait_for_output("cat /root/first.log", "stops before the next node", MINUTE)?;
-    master
-        .run_successfully("(kube-config upgrade --cluster </dev/null >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    master.run_successfully(
+        "(kube-config upgrade --cluster --yes </dev/null >/root/upgrade.log 2>&1 &)",
+        MINUTE,
+    )?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
     // A closed SSH connection sends this signal.
-    master.run_successfully("kill -HUP $(pgrep -fx 'kube-config upgrade --cluster')", MINUTE)?;
+    master.run_successfully("kill -HUP $(pgrep -fx 'kube-config upgrade --cluster --yes')", MINUTE)?;
     master.wait_for_output("kube-config upgrade --status", "cluster upgrade: running; node2", MINUTE)?;
     with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, "cat /root/upgrade.log")?;
     master.wait_for_reboot(20 * MINUTE)?;

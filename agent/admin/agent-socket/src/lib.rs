@@ -46,7 +46,7 @@ pub use messages::problem::{
 };
 pub use messages::service::{ServiceEndpoint, ServiceListener};
 pub use messages::volume::{
-    ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, OwnVolumeQuery, VolumeCopySummary,
+    ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, VolumeCopySummary,
     VolumeErasureQuery, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
 };
 pub use response::{CommandError, CommandErrorCode, ProgressReporter};

@@ -63,7 +63,6 @@ routes! {
     RestoreRequest => "/restore" -> String,
     ServiceQuery => "/services" -> Vec<ServiceListener>,
     JoinTokenRequest => "/token" -> String,
-    OwnVolumeQuery => "/volumes" -> Vec<ClaimName>,
     VolumeErasureQuery => "/volumes" -> Vec<DeletedVolumeSummary>,
     VolumeQuery => "/volumes" -> VolumeList,
     VolumeRequest => "/volumes" -> (),

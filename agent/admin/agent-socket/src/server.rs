@@ -203,7 +203,7 @@ mod tests {
             (tempfile::tempdir().unwrap(), Notify::new(), Arc::new(Notify::new()));
         let socket = start_server(directory.path(), finished.clone());
         tokio::select! {
-            result = call_agent(&socket, &VolumeRequest::MoveOwn, |_| started.notify_one()) => panic!("{result:?}"),
+            result = call_agent(&socket, &VolumeRequest::Verify { claim: None }, |_| started.notify_one()) => panic!("{result:?}"),
             () = started.notified() => {}
         }
         finished.notified().await;

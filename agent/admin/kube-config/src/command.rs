@@ -40,7 +40,7 @@ struct Cli {
     /// Print the result as one JSON document.
     #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
-    /// Do not ask before something is deleted or replaced.
+    /// Do not ask before something is deleted or replaced. Without a terminal, such a command needs this flag.
     #[arg(long, global = true, help_heading = "Global options")]
     yes: bool,
     #[command(subcommand)]
@@ -96,10 +96,10 @@ enum KubeConfigCommand {
         #[arg(long)]
         address: Option<IpAddr>,
     },
-    /// Move this node's pods to other nodes, take it out of its cluster and delete its state.
+    /// Move this node's volumes and pods to other nodes, take it out of its cluster and delete its state.
     #[command(alias = "disable")]
     DisableNode {
-        /// Delete this node's state even if the cluster refuses or does not answer.
+        /// Delete this node's state even if the cluster refuses or does not answer. Volumes stay on its disk.
         #[arg(long)]
         force: bool,
         /// Stop the pods at once, even against their disruption budgets.
@@ -108,8 +108,8 @@ enum KubeConfigCommand {
         /// Longest wait for pods to leave, in seconds (600; with --force 60).
         #[arg(long, value_name = "SECONDS", conflicts_with = "skip_drain")]
         drain_timeout: Option<u64>,
-        /// First move this node's local volumes to another node, without asking.
-        #[arg(long)]
+        /// Has no effect, because the volumes move by default.
+        #[arg(long, hide = true, conflicts_with = "force")]
         move_volumes: bool,
     },
     /// Load container images from a docker-save or OCI archive, for a cluster without internet.
@@ -360,10 +360,10 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             let result = post_to_agent(socket, &request).await;
             print_line(result.map_err(|error| suggest_check(error, Some(master)))?);
         }
-        KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout, move_volumes } => {
+        KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout, move_volumes: _ } => {
             let (force, skip_drain, drain_timeout) = (*force, *skip_drain, *drain_timeout);
             let request = DisableNodeRequest { force, skip_drain, drain_timeout };
-            print_line(disable_node::run(&request, *move_volumes, socket, json, confirmation).await?);
+            print_line(disable_node::run(&request, socket, confirmation).await?);
         }
         KubeConfigCommand::Load { archives } => {
             for archive in archives {

@@ -82,7 +82,6 @@ impl VolumeCommand<'_> {
     pub async fn run(&self, request: VolumeRequest) -> Result<()> {
         match request {
             VolumeRequest::Move { claim, node } => self.move_volume(&claim, &node).await,
-            VolumeRequest::MoveOwn => self.move_own_volumes().await,
             VolumeRequest::Cancel { claim } => self.cancel_transfer(&claim).await,
             VolumeRequest::Recover { claim, from } => self.recover_volume(&claim, from.as_deref()).await,
             VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
@@ -121,7 +120,7 @@ impl VolumeCommand<'_> {
         self.move_volumes(&[self.find_volume(claim).await?], target).await
     }
 
-    async fn move_own_volumes(&self) -> Result<()> {
+    pub async fn move_own_volumes(&self) -> Result<()> {
         let (volumes, nodes) =
             (list_own_volumes(&self.client, &self.own_name).await?, list_nodes(&self.client).await?);
         let copy_nodes: Vec<String> =

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use agent_socket::{
     AddonLossQuery, AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery,
-    InfoQuery, JoinTokenRequest, NamespacePlanQuery, OwnVolumeQuery, PodPathQuery, ProblemQuery,
-    ReleaseDataRequest, ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
+    InfoQuery, JoinTokenRequest, NamespacePlanQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest,
+    ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -78,7 +78,6 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
             Ok(manifests::run_addon_command(&client, request, settings, address, &progress).await?)
         })
         // Volumes
-        .handle(async |agent, OwnVolumeQuery::ListOwn, _| agent.list_own_claims().await)
         .handle(async |agent, VolumeErasureQuery::PreviewErasure { name }, progress| {
             agent.create_volume_command(&progress).await?.preview_erasure(&name).await
         })

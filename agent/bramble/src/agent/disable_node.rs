@@ -20,8 +20,7 @@ use crate::node::running_node::RunningNode;
 
 /// How long `disable-node --force` waits for the cluster to remove the node.
 const FORCED_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-const STAYS_IN_CLUSTER: &str =
-    "the node stays in its cluster (disable-node --force deletes its state anyway)";
+const STAYS_IN_CLUSTER: &str = "the node stays in its cluster (disable-node --force deletes its state anyway, and leaves its volumes on its disk)";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LeaveOutcome {
@@ -120,6 +119,7 @@ impl NodeAgent {
             }
             // No pods are stopped if the node cannot leave.
             node.ensure_may_leave()?;
+            self.move_own_volumes(node, progress).await?;
             cluster_images::copy_registry_content(&node.control_plane, data_dir).await?;
             drain.drain_and_stop_pods(options, progress).await?;
             node.leave_cluster().await.map(|()| LeaveOutcome::Left { are_images_copied: true })

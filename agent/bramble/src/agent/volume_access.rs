@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, ProgressReporter, no_leader_fault};
-use anyhow::{Result, bail};
+use agent_socket::{ProgressReporter, no_leader_fault};
+use anyhow::{Context, Result, bail};
 use api_client::ApiClient;
 use volume_commands::{VolumeCommand, list_own_volumes, list_volumes};
 
 use super::NodeAgent;
+use crate::node::running_node::RunningNode;
 
 const EXPORT_ADVICE: &str = "`kube-config volume export` reads the copies on this node without a cluster";
 /// A node that does not vote notices the loss of the leader only when its requests fail.
@@ -37,17 +38,23 @@ impl NodeAgent {
         Ok(VolumeCommand { client, own_name, nodes_without_vote, progress })
     }
 
-    pub async fn list_own_claims(&self) -> Result<Vec<ClaimName>> {
-        let node = self.require_running_node()?;
-        if node.roster.get().len() <= 1 {
-            return Ok(Vec::new());
+    /// Moves the volumes of a leaving node to another node. The last node and a removed node have no other node.
+    pub(super) async fn move_own_volumes(
+        &self,
+        node: &RunningNode,
+        progress: &ProgressReporter,
+    ) -> Result<()> {
+        if self.is_last_node(&node.state) || node.health_check.own_faults.membership.get().is_some() {
+            return Ok(());
         }
         // A node that joined with `--no-vote` cannot act as an administrator, but may read volumes.
         let client = ApiClient::new(node.control_plane.client.clone());
-        Ok(list_own_volumes(&client, &node.state.member.name)
-            .await?
-            .into_iter()
-            .map(|owner| owner.claim)
-            .collect())
+        let list = || list_own_volumes(&client, &node.state.member.name);
+        // A new claim can get its volume on this node during a long move.
+        while !list().await.context("cannot ask the cluster which volumes to move")?.is_empty() {
+            let result = async { self.create_volume_command(progress).await?.move_own_volumes().await }.await;
+            result.context("cannot move its volumes (`kube-config volume move CLAIM NODE` moves one)")?;
+        }
+        Ok(())
     }
 }

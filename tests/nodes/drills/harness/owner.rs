@@ -6,6 +6,7 @@ use agent_socket::ListedProblem;
 use machine_monitor::{CommandArgument, OwnerInput, PhysicalTask, RemedyAction, RemedyCommand};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use tests::in_terminal;
 
 use super::cluster::DrillCluster;
 
@@ -155,7 +156,11 @@ impl<'a> Owner<'a> {
             "systemctl restart bramble" => self.cluster.node_actions(node, "--restart-agent"),
             "reboot" | "systemctl reboot" => self.cluster.node_actions(node, "--stop --start"),
             _ => {
-                let output = self.cluster.run_as_owner(node, &line);
+                let mut output = self.cluster.run_as_owner(node, &line);
+                if output.stderr.contains("there is no terminal") {
+                    println!("{}: the owner confirms the loss in a terminal", self.namespace);
+                    output = self.cluster.run_as_owner(node, &in_terminal(&line, "yes"));
+                }
                 // The exit status of `check` says that it has found the fault.
                 if output.code != 0 && !(output.code == 1 && line.starts_with("kube-config check")) {
                     return Err(format!("`{line}` on node{node}: {}{}", output.stdout, output.stderr));

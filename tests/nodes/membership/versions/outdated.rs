@@ -40,7 +40,7 @@ fn node_neither_starts_nor_joins_beside_an_outdated_agent() {
     cluster.run(1, "grep 'has_checked_member_versions.*true' /var/lib/bramble/node.json");
 
     install_outdated_agent(cluster, 2);
-    cluster.run(1, "kube-config disable-node --force --skip-drain");
+    cluster.run(1, "kube-config disable-node --yes --force --skip-drain");
     let error = cluster.expect_failure(1, &format!("kube-config enable-worker {}", cluster.node_address(2)));
     assert!(error.contains("is too old for this node"), "{error}");
 }

@@ -98,7 +98,7 @@ fn settings_keep_working_through_an_upgrade_and_a_rollback() {
         .run(2, &format!("kube-config cluster-address {address} && kube-config notify {}", ntfy.topic_url()));
     cluster.run(2, "kube-config auto-backup enable --keep-weekly 9");
     make_leader(cluster, 1);
-    cluster.run(3, "kube-config auto-backup enable --keep-monthly 2");
+    cluster.run(3, "kube-config auto-backup enable --yes --keep-monthly 2");
     let spec = check_everything("new-leader", &address);
     assert!(spec["backups"]["keepWeekly"] == 9 && spec["backups"]["keepMonthly"] == 2, "{spec}");
     cluster.run(3, &format!("kube-config notify --heartbeat {}-beat", ntfy.topic_url()));
@@ -108,7 +108,10 @@ fn settings_keep_working_through_an_upgrade_and_a_rollback() {
     );
 
     upgrade_agent(cluster, 3);
-    cluster.run(3, "kube-config disable-node --skip-drain && kube-config restore --force /root/open.backup");
+    cluster.run(
+        3,
+        "kube-config disable-node --yes --skip-drain && kube-config restore --force --yes /root/open.backup",
+    );
     assert_eq!(read_page_status(cluster, &cluster.node_address(3)), "401");
     wait_for_value(cluster, "/spec", old_spec);
 }

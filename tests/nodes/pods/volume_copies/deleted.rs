@@ -82,7 +82,9 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     cluster.run(1, "kubectl exec deploy/app -- touch /data/new && kubectl uncordon node2");
     let new_password = cluster.run(1, "kubectl get secret db -o jsonpath={.data.password}");
     assert_ne!(cluster.run(1, PRINT_PASSWORD), password);
-    cluster.run(3, "kube-config volume undelete default/data");
+    let error = cluster.expect_failure(3, "kube-config volume undelete default/data");
+    assert!(error.contains("its pods restart without them") && error.contains("--yes"), "{error}");
+    cluster.run(3, "kube-config volume undelete --yes default/data");
     cluster.wait_for_stdout(1, PRINT_PASSWORD, &password);
     let replaced = "kubectl -n bramble-volume-secrets get secrets -o jsonpath='{.items[*].data.replaced}'";
     assert!(cluster.run(1, &format!("{replaced} | tr -d ' ' | base64 -d")).contains(&new_password));
@@ -91,7 +93,10 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     cluster.run(2, "cd /var/lib/bramble/volumes && ls .replaced/*/new && ! ls pvc-*/new");
     wait_for_status(&cluster, "the problem has ended", |status| !reports_earlier_data(status));
     let kept = cluster.run(1, LIST_KEPT_SECRETS);
-    cluster.run(1, "kube-config volume erase default/data");
+    let error = cluster.expect_failure(1, "kube-config volume erase default/data");
+    assert!(error.contains("This data will be erased") && error.contains("--yes"), "{error}");
+    assert!(!cluster.list_volumes(1).unwrap().deleted.is_empty());
+    cluster.run(1, "kube-config volume erase --yes default/data");
     // The present data and the replaced data keep their Secrets.
     assert_eq!(
         [kept, cluster.run(1, LIST_KEPT_SECRETS)].map(|names| names.contains(&first_volume)),
@@ -100,7 +105,7 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     assert_eq!(cluster.run(1, LIST_KEPT_SECRETS).lines().count(), 2);
     assert!(cluster.list_volumes(1).unwrap().deleted.is_empty());
 
-    // The data also comes back before its claim does.
+    // The data also comes back before its claim does. That replaces nothing, so it needs no `--yes`.
     run_helm(&cluster, "uninstall db");
     cluster.run(1, "kube-config volume undelete data");
     run_helm(&cluster, "install db ./chart");

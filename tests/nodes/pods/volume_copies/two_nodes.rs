@@ -84,7 +84,7 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
         has_row("default/app ", "copy from node1, ") && has_row("default/own ", "directory"),
         "{output:?}"
     );
-    for error in [output.stderr, cluster.expect_failure(2, "kube-config volume recover app")] {
+    for error in [output.stderr, cluster.expect_failure(2, "kube-config volume recover --yes app")] {
         assert!(error.contains("enable-master --from-copy") && error.contains("volume export"), "{error}");
     }
     assert_eq!((output.code, cluster.run(2, &export_and_list("default/app"))), (1, files.clone()));
@@ -100,8 +100,8 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
     let (_, unpack) = document["messages"][0].as_str().and_then(|line| line.split_once("with: ")).unwrap();
     assert_eq!(cluster.run(2, &format!("{unpack} && cd a:b*.files && {{ {LIST_FILES}; }}")), files);
 
-    cluster.run(2, "kube-config enable-master --from-copy");
-    cluster.run(2, "kube-config volume recover app");
+    cluster.run(2, "kube-config enable-master --from-copy --yes");
+    cluster.run(2, "kube-config volume recover --yes app");
     ["app", "auto"].into_iter().for_each(|name| wait_for_starts(&cluster, name, "node1\nnode2\n"));
     // Node 1 could have recovered this volume while node 2 was cut off.
     let command = "kube-config volume recover default/own --from node2";
@@ -110,7 +110,7 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
             .iter()
             .any(|volume| volume.problem.as_ref().is_some_and(|problem| problem.contains(command)))
     });
-    cluster.run(2, &format!("{command} && kubectl delete pod -l app=own"));
+    cluster.run(2, &format!("{command} --yes && kubectl delete pod -l app=own"));
     wait_for_starts(&cluster, "own", "node2\nnode2\n");
 
     // The master returns, keeps its directory, and gets the copies.
@@ -127,16 +127,17 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
 
 /// Node 1 has the copies of all three volumes, and a restored state lacks their claims.
 fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
-    cluster.run(2, "kube-config disable-node --force --skip-drain");
+    let output = cluster.run(2, "kube-config disable-node --yes --force --skip-drain");
+    assert!(output.contains("volumes stay on this node's disk"), "{output}");
     assert!(cluster.try_run(2, "kube-config volume ls").stdout.contains("default/own "));
-    cluster.run(2, "kube-config restore --force empty.backup");
+    cluster.run(2, "kube-config restore --force --yes empty.backup");
     cluster.wait_for_replica(1, 2);
     let command = format!("kube-config volume recover default/app --copy-of {volume}");
     cluster.wait_for_volumes(2, "the copy is offered", |list| {
         list.other_data.iter().any(|data| data.commands.contains(&command))
     });
     assert!(cluster.run(2, "kube-config volume ls").contains("default/app (gone)"));
-    let error = cluster.expect_failure(2, "kube-config volume recover app");
+    let error = cluster.expect_failure(2, "kube-config volume recover --yes app");
     assert!(error.contains(&command), "{error}");
     // Node 2 keeps the directory, which may be newer.
     let (error, command) = (cluster.expect_failure(2, &command), format!("{command} --from node1"));
@@ -152,7 +153,8 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
         1,
         &format!("grep -rl ^photo {VOLUMES}/.copies/{volume}/objects >object && printf P 1<>$(cat object)"),
     );
-    let error = cluster.expect_failure(1, "echo earlier >app.tar && kube-config volume export app app.tar");
+    let error =
+        cluster.expect_failure(1, "echo earlier >app.tar && kube-config volume export --yes app app.tar");
     assert!(error.contains("damaged: \"a/photo\"") && error.contains("damaged: \"link\""), "{error}");
     cluster.run(
         1,
@@ -160,7 +162,7 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     );
     let (error, command) = (cluster.expect_failure(2, &command), format!("{command} --force"));
     assert!(error.contains(&command), "{error}");
-    cluster.run(2, &command);
+    cluster.run(2, &format!("{command} --yes"));
     wait_for_starts(cluster, "app", "node1\nnode2\nnode1\n");
     assert_eq!(cluster.run(1, &format!("cat {VOLUMES}/.replaced/*/starts")), "node1\n");
     cluster.run(2, "kube-config volume recover pending --copy-of default/auto --from node1");
@@ -175,6 +177,6 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     cluster.api::<Node>().through_node(2).wait_for("node1", "has no taint", |node| {
         node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
     });
-    cluster.run(2, "kube-config volume recover own --copy-of own --from node1 --force");
+    cluster.run(2, "kube-config volume recover --yes own --copy-of own --from node1 --force");
     wait_for_starts(cluster, "own", "node2\nnode2\nnode1\n");
 }

@@ -145,7 +145,9 @@ fn failures_are_problems_until_a_backup_succeeds() {
     add_snapshots(cluster, &disk, "2020-01-01", "bramble,state own");
     cluster.run(
         1,
-        &format!("kube-config auto-backup enable --keep-daily 1 --keep-weekly 0 --keep-monthly 0 && {CHECK}"),
+        &format!(
+            "kube-config auto-backup enable --yes --keep-daily 1 --keep-weekly 0 --keep-monthly 0 && {CHECK}"
+        ),
     );
     let old_snapshots = cluster.run(1, &disk.in_root("restic --no-cache snapshots | grep 2020-01-01"));
     assert!(old_snapshots.contains(" own ") && old_snapshots.lines().count() == 1, "{old_snapshots}");
@@ -155,7 +157,7 @@ fn failures_are_problems_until_a_backup_succeeds() {
     cluster.run(1, &disk.in_root("touch bramble-backups/snapshots/$(printf %064d 1)"));
     cluster.run(1, CHECK);
     cluster.wait_for_success(2, "kube-config info | grep 'has been repaired'");
-    cluster.run(1, "kube-config auto-backup disable");
+    cluster.run(1, "kube-config auto-backup disable --yes");
     cluster.wait_for_success(1, "! kube-config info | grep -i backup");
 }
 
@@ -172,7 +174,7 @@ fn backup_from_the_future_makes_the_user_choose() {
         wait_for_page(cluster, "first\n");
     };
     cluster.run(2, &format!("cd {SITE_FILES} && echo second >index.html"));
-    restore_first_choice("kube-config volume restore site");
+    restore_first_choice("kube-config volume restore --yes site");
     cluster.run_node_actions(2, "--kill");
     start_new_card(cluster, "node2", key);
     restore_first_choice("mkdir -p /var/ssd && kube-config auto-backup restore key.txt");
@@ -184,7 +186,7 @@ fn repository_on_the_card_is_restored_and_gets_no_new_backups() {
     let (cluster, disk, key) = &start_site("backup-card");
     let enable_changed_key = |edit: &str| {
         let command = format!(
-            "kube-config auto-backup key | sed 's/bramble-backups/other/;{edit}' | kube-config auto-backup enable --key -"
+            "kube-config auto-backup key | sed 's/bramble-backups/other/;{edit}' | kube-config auto-backup enable --yes --key -"
         );
         cluster.expect_failure(2, &command)
     };
@@ -237,9 +239,9 @@ fn old_files_are_read_in_place_and_again_if_they_change() {
     cluster.run(1, "kubectl delete deployment,service,ingress,pvc site");
     deploy_site(cluster);
     cluster.run(1, RUN);
-    let choices = cluster.expect_failure(1, "kube-config volume restore site");
+    let choices = cluster.expect_failure(1, "kube-config volume restore --yes site");
     let choice = choices.lines().rfind(|line| line.ends_with("of the deleted claim")).expect(&choices);
-    cluster.run(1, &format!("kube-config volume restore site {choice}"));
+    cluster.run(1, &format!("kube-config volume restore --yes site {choice}"));
     wait_for_page(cluster, "third\n");
 
     // A damaged snapshot is reported, and does not hide the other snapshots.

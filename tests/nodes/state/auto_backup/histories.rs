@@ -38,12 +38,12 @@ fn rehearsal_keeps_its_backups_apart() {
     assert!(error.contains("the state of another backup"), "{error}");
     cluster.run(2, RUN);
 
-    cluster.run(1, &format!("rm {SITE_FILES}/index.html && kube-config volume restore site"));
+    cluster.run(1, &format!("rm {SITE_FILES}/index.html && kube-config volume restore --yes site"));
     assert_eq!(cluster.run(1, &format!("cat {SITE_FILES}/index.html")), "June\n");
     cluster.run(1, &format!("rm {SITE_FILES}/index.html && {RUN}"));
     assert!(cluster.run(1, "kube-config auto-backup").contains("A second copy of this cluster"));
-    assert!(cluster.run(1, "kube-config volume restore site 2>&1").contains("emptied by mistake"));
-    cluster.run(2, "kube-config auto-backup disable");
+    assert!(cluster.run(1, "kube-config volume restore --yes site 2>&1").contains("emptied by mistake"));
+    cluster.run(2, "kube-config auto-backup disable --yes");
     assert!(!cluster.run(1, &format!("{RUN} && kube-config auto-backup")).contains("second copy"));
 
     start_new_card(cluster, "attic", &key);

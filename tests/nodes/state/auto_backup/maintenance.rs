@@ -101,7 +101,7 @@ fn backup_that_has_lost_a_file_names_it_and_returns_the_others() {
     assert!(!run_stock_restic(cluster, "snapshots --tag bramble").contains(&damaged));
     cluster
         .run(1, &format!("kube-config auto-backup ls | grep {damaged} | grep damaged && rm {SITE_FILES}/*"));
-    let error = cluster.expect_failure(1, &format!("kube-config volume restore site --at {damaged}"));
+    let error = cluster.expect_failure(1, &format!("kube-config volume restore --yes site --at {damaged}"));
     assert!(error.contains("video, $HOME"), "{error}");
     assert_eq!(cluster.run(1, &format!("ls {SITE_FILES}")).trim(), "index.html");
 }

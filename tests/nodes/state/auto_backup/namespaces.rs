@@ -10,7 +10,7 @@ use tests::pods::apply_manifest;
 use crate::lan_server::{LanServer, lan_address};
 use crate::pods::volume_copies::pod_spec;
 
-const RESTORE: &str = "kube-config auto-backup restore --namespace wiki";
+const RESTORE: &str = "kube-config auto-backup restore --namespace wiki --yes";
 const UPGRADE: &str = "upgrade --install --create-namespace wiki tests/nodes/state/auto_backup/wiki";
 
 #[track_caller]
@@ -59,7 +59,7 @@ fn deleted_namespace_returns_with_its_release_and_its_password() {
     cluster.run(1, "kubectl delete namespace wiki && kubectl create configmap newer");
 
     cluster.run(1, "kube-config volume undelete --yes wiki/pages");
-    let output = cluster.run(1, &format!("{RESTORE} --yes"));
+    let output = cluster.run(1, RESTORE);
     assert!(output.contains("secret/sh.helm.release.v1.wiki.v1"), "{output}");
     assert!(output.contains("instead of the undeleted files"), "{output}");
     wait_for_starts(cluster, &[first, first]);
@@ -111,8 +111,11 @@ fn restore_of_a_running_namespace_survives_a_power_cut_and_can_be_undone() {
     assert!(!output.contains("Downloading"), "{output}");
     wait_for_starts(cluster, &[first, first]);
     cluster.expect_failure(1, "kubectl -n wiki get secret sh.helm.release.v1.wiki.v2");
-    let undo = output.split('`').find(|text| text.starts_with(RESTORE)).expect("the command for undoing");
-    cluster.run(1, undo);
+    let undo = output
+        .split('`')
+        .find(|text| text.contains("restore --namespace wiki"))
+        .expect("the command for undoing");
+    cluster.run(1, &format!("{undo} --yes"));
     wait_for_starts(cluster, &[first, second, second]);
 }
 
@@ -150,11 +153,11 @@ fn objects_return_in_spite_of_conflicts_and_can_be_read_on_a_new_card() {
     cluster.run(1, &format!("{create_service} -n kube-public"));
     apply_objects(cluster, json!([settings("Tuesday")]));
 
-    let output = cluster.run(1, "kube-config auto-backup restore --namespace default --no-undo");
+    let output = cluster.run(1, "kube-config auto-backup restore --yes --namespace default --no-undo");
     assert!(output.contains("service/web cannot get its node port 30080"), "{output}");
     assert_eq!(cluster.kubectl_get("configmap settings")["data"]["day"], "Monday");
     assert_eq!(cluster.kubectl_get("secret password")["metadata"]["ownerReferences"], read_owners());
-    let error = cluster.expect_failure(1, "kube-config auto-backup restore --namespace kube-system");
+    let error = cluster.expect_failure(1, "kube-config auto-backup restore --yes --namespace kube-system");
     assert!(error.contains("auto-backup objects"), "{error}");
     cluster.run(1, "kubectl delete configmap settings && kube-config auto-backup objects configmap/settings | kubectl apply -f -");
 
@@ -185,8 +188,8 @@ fn pod_finds_the_files_of_its_erased_hand_made_volume() {
     cluster.wait_for_stdout(1, "kubectl logs wiki", "Monday\n");
     let _server = enable_backups(cluster);
     cluster.run(1, "kubectl delete pod/wiki pvc/data && rm -r /var/wiki");
-    cluster.run(1, "kube-config auto-backup restore --namespace default");
+    cluster.run(1, "kube-config auto-backup restore --yes --namespace default");
     cluster.wait_for_stdout(1, "kubectl logs wiki", "Monday\n");
-    let error = cluster.expect_failure(1, "kube-config auto-backup restore --namespace default");
+    let error = cluster.expect_failure(1, "kube-config auto-backup restore --yes --namespace default");
     assert!(error.contains("keeps its present files"), "{error}");
 }

@@ -144,10 +144,13 @@ fn files_labels_images_and_hand_made_volumes_return() {
         "kubectl wait --for condition=Ready pod/clock && kubectl annotate pv photos bramble.io/backup=on",
     );
     let key = cluster.run(1, &enable);
-    assert_contains(&cluster.expect_failure(2, "kube-config volume restore photos"), &["without files"]);
+    assert_contains(
+        &cluster.expect_failure(2, "kube-config volume restore --yes photos"),
+        &["without files"],
+    );
     cluster.run(1, "kubectl scale deployment doorbell --replicas 0");
     cluster.run(2, "mv /var/srv/photos /var/srv/aside");
-    cluster.wait_for_success(2, "kube-config volume restore photos");
+    cluster.wait_for_success(2, "kube-config volume restore --yes photos");
     cluster.run(2, "diff -r /var/srv/photos /var/srv/aside");
 
     cluster.run_node_actions(2, "--kill --wipe");

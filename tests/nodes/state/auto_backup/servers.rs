@@ -95,7 +95,7 @@ fn cluster_of_one_node_returns_from_an_s3_server() {
     assert!(cluster.run(1, "kube-config auto-backup check 2>&1").contains("has been repaired"));
 
     // Only the key continues the backups after they were turned off.
-    cluster.run(1, "kube-config auto-backup disable");
+    cluster.run(1, "kube-config auto-backup disable --yes");
     assert!(cluster.expect_failure(1, &enable("se/cr+et")).contains("enable --key"));
     cluster.run(1, "kube-config auto-backup enable --key key.txt");
     drop(server);

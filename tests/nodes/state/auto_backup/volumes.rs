@@ -8,7 +8,7 @@ use super::{SITE_FILES, deploy_site, list_backups, wait_for_page};
 use crate::lan_server::{LanServer, lan_address};
 use crate::pods::volume_copies::pod_spec;
 
-const RESTORE: &str = "kube-config volume restore site";
+const RESTORE: &str = "kube-config volume restore --yes site";
 
 fn enable_backups(cluster: &TestCluster) -> LanServer {
     let nas = format!("{}:8000", lan_address(cluster));
@@ -84,10 +84,10 @@ fn a_path_returns_and_the_rest_of_the_volume_stays() {
         "old\nnew\nnew\n"
     );
 
-    cluster.run(1, &format!("{RESTORE} --yes --path db/app-wal"));
+    cluster.run(1, &format!("{RESTORE} --path db/app-wal"));
     assert_eq!(run_in_site(cluster, "grep '' db/*"), "db/app:old\ndb/app-wal:old\n");
     assert_eq!(run_in_site(cluster, "cat ../.replaced/*/db/*"), "new\nnew\nnew\n");
-    run_in_site(cluster, &format!("rm db/* && {RESTORE} --yes --path db/app && ls db/app db/app-wal"));
+    run_in_site(cluster, &format!("rm db/* && {RESTORE} --path db/app && ls db/app db/app-wal"));
 }
 
 #[test]
@@ -137,6 +137,7 @@ fn a_volume_that_does_not_fit_twice_returns_in_spite_of_a_power_cut() {
     run_in_site(cluster, "for i in 1 2 3 4 index.html; do echo x 1<>$i; done");
     let (changed, error) = (describe(), cluster.expect_failure(1, &format!("{RESTORE} --at {first_backup}")));
     let overwrite = error.split('`').find(|part| part.ends_with("--overwrite")).expect(&error);
+    let overwrite = &format!("{overwrite} --yes");
     flip_bit(cluster);
     cluster.expect_failure(1, overwrite);
     assert_eq!(describe(), changed);

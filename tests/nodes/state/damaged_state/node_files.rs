@@ -122,7 +122,7 @@ fn check_node_with_lost_identity_joins_again(cluster: &TestCluster) {
 pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     cluster.run(1, CREATE_SECRET);
     lose_node_state(cluster, 1);
-    let output = cluster.run(1, "kube-config enable-master --from-copy");
+    let output = cluster.run(1, "kube-config enable-master --from-copy --yes");
     assert!(output.contains("the state that this node's replica has"), "{output}");
     wait_for_readable_secret(cluster);
 
@@ -138,7 +138,7 @@ pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--start");
     cluster.wait_for_fault(1, "storage-keys", "storage-keys.json is damaged or incomplete");
     cluster.expect_failure(1, "kube-config healthy");
-    let error = cluster.expect_failure(1, "kube-config backup /root/good.backup");
+    let error = cluster.expect_failure(1, "kube-config backup --yes /root/good.backup");
     assert!(error.contains("storage-keys.json"), "{error}");
     cluster.run(1, &format!("tar -xzOf /root/good.backup {keys} > /var/lib/bramble/pki/storage-keys.json"));
     wait_for_readable_secret(cluster);

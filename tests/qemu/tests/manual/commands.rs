@@ -22,7 +22,7 @@ static REPOSITORY_PROGRAM: LazyLock<Regex> =
 static PROMPT: LazyLock<Regex> = LazyLock::new(|| compile(r"^\w*[#$] "));
 /// Output begins with a capital letter, a symbol, or a word with a colon.
 static COMMAND_START: LazyLock<Regex> = LazyLock::new(|| compile(r"^(\w*[#$] |\w+=|[a-z~./][\w./~-]*( |$))"));
-static SSH_COMMAND: LazyLock<Regex> = LazyLock::new(|| compile(r"\bssh root@\S+ +'?([^|']*)"));
+static SSH_COMMAND: LazyLock<Regex> = LazyLock::new(|| compile(r"\bssh (?:-t )?root@\S+ +'?([^|']*)"));
 static QUOTED_TEXT_OR_COMMENT: LazyLock<Regex> = LazyLock::new(|| compile(r#"'[^']*'|"[^"]*"|(^| )#.*"#));
 static COMMAND_SEPARATOR: LazyLock<Regex> = LazyLock::new(|| compile(r"[|;]|&&|[$<]\("));
 static TAR_WITH_GZIP: LazyLock<Regex> = LazyLock::new(|| compile(r"^\s*tar .*\B-[a-zA-Z]*z"));

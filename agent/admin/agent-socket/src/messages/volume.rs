@@ -30,13 +30,6 @@ pub enum VolumeErasureQuery {
     PreviewErasure { name: String },
 }
 
-/// Lists the claims whose volumes are on this node, unless it is the only node.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum OwnVolumeQuery {
-    ListOwn,
-}
-
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
@@ -44,8 +37,6 @@ pub enum VolumeRequest {
         claim: ClaimName,
         node: String,
     },
-    /// Moves all volumes of this node to another one.
-    MoveOwn,
     Cancel {
         claim: ClaimName,
     },

@@ -115,9 +115,6 @@ pub(crate) async fn run_backup(
             "This writes the cluster's state and keys to a file named {}. {hint}",
             args.file.display()
         );
-        if confirmation != Confirmation::Ask {
-            eprintln!("warning: {warning}");
-        }
         confirm_destruction(confirmation, &warning)?;
     }
     confirm_overwrite(confirmation, &args.file)?;
@@ -231,7 +228,8 @@ pub(crate) async fn run_restore(
         "this node is in a cluster already (as {}): kube-config disable-node takes it out and deletes its state",
         info.node
     );
-    if !args.only_volumes {
+    // Without `--force`, the agent restores only a cluster that no longer runs, so a script needs no `--yes`.
+    if !args.only_volumes && (args.force || confirmation == Confirmation::Ask) {
         let removal = args
             .replace
             .as_ref()

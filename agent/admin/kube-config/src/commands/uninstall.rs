@@ -36,14 +36,15 @@ pub(crate) async fn run(purge: bool, socket: &Path, confirmation: Confirmation) 
             command_as_root("bramble")
         );
     }
-    if confirmation == Confirmation::Ask {
+    if confirmation != Confirmation::Given {
         let info = request_agent_info(socket).await.ok();
         let membership = disable_node::describe_loss(info.as_ref()).filter(|_| settings.is_node_in_cluster());
         let files = if purge {
             "The removal erases /etc/bramble and /var/lib/bramble, with all volumes and each saved state of a cluster. \
              Only a backup on another disk can bring them back."
         } else {
-            "The removal deletes the images of this node, also those that you have loaded. Volumes stay."
+            "The removal deletes the images of this node, also those that you have loaded. Volumes stay on its \
+             disk, and do not move to another node."
         };
         confirm_destruction(confirmation, &Vec::from_iter(membership.into_iter().chain([files])).join("\n"))?;
     }

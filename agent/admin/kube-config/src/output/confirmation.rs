@@ -1,4 +1,4 @@
-//! Asks the user in a terminal before a command destroys something.
+//! Lets a command destroy something only after the user has agreed, in a terminal or with `--yes`.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -7,13 +7,21 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "nothing was changed, because there is no terminal to ask in. To accept the following, add --yes:\n{loss}"
+)]
+struct NoTerminalError {
+    loss: String,
+}
+
 /// Whether a command asks before it destroys something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Confirmation {
     /// The command line has `--yes`.
     Given,
     Ask,
-    /// The standard input is not a terminal, so a question would get no answer.
+    /// The standard input is not a terminal, so a question would get no answer. A command that has to ask fails.
     NoTerminal,
 }
 
@@ -28,7 +36,7 @@ impl Confirmation {
 }
 
 /// Shows `loss`, which names in whole sentences what will be lost, and fails unless the user types "yes".
-/// With `--yes` or without a terminal, it prints nothing and succeeds.
+/// With `--yes`, it prints nothing and succeeds. Without a terminal, it fails, and the error names the loss.
 pub(crate) fn confirm_destruction(confirmation: Confirmation, loss: &str) -> Result<()> {
     confirm_with_word(confirmation, loss, "yes")
 }
@@ -43,10 +51,11 @@ pub(crate) fn confirm_overwrite(confirmation: Confirmation, file: &Path) -> Resu
 
 /// Like [`confirm_destruction`], for a loss that the user should not confirm out of habit.
 pub(crate) fn confirm_with_word(confirmation: Confirmation, loss: &str, word: &str) -> Result<()> {
-    if confirmation != Confirmation::Ask {
-        return Ok(());
+    match confirmation {
+        Confirmation::Given => return Ok(()),
+        Confirmation::NoTerminal => return Err(NoTerminalError { loss: loss.to_owned() }.into()),
+        Confirmation::Ask => show_question(&format!("{loss}\nType {word} to continue: ")),
     }
-    show_question(&format!("{loss}\nType {word} to continue: "));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the answer")?;
     ensure!(answer.trim().eq_ignore_ascii_case(word), "nothing was changed");

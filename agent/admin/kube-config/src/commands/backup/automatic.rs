@@ -150,7 +150,7 @@ async fn confirm_change(
     confirmation: Confirmation,
     describe_loss: impl FnOnce(&AutoBackupStatus) -> Option<String>,
 ) -> Result<()> {
-    if confirmation != Confirmation::Ask {
+    if confirmation == Confirmation::Given {
         return Ok(());
     }
     let loss = match fetch_from_agent(socket, &AutoBackupRequest::Status).await {

@@ -76,7 +76,10 @@ pub(super) async fn run(
 async fn restore_cluster(args: &AutoRestoreArgs, socket: &Path, confirmation: Confirmation) -> Result<()> {
     install::require_memory_controller()?;
     let key = read_recovery_key(args.key.as_deref().context("the recovery key is missing")?)?;
-    confirm_destruction(confirmation, RESTORE_LOSS)?;
+    // The agent restores only a cluster that no longer runs, so a script needs no `--yes`.
+    if confirmation == Confirmation::Ask {
+        confirm_destruction(confirmation, RESTORE_LOSS)?;
+    }
     Ok(post_to_agent(socket, &AutoRestoreRequest { key, at: args.at.clone(), address: args.address }).await?)
 }
 

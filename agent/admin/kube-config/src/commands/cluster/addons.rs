@@ -18,7 +18,7 @@ pub(crate) async fn enable(names: &[String], socket: &Path) -> Result<()> {
 }
 
 pub(crate) async fn disable(names: &[String], socket: &Path, confirmation: Confirmation) -> Result<()> {
-    if confirmation == Confirmation::Ask {
+    if confirmation != Confirmation::Given {
         let losses = post_to_agent(socket, &AddonLossQuery { names: names.to_vec() }).await?;
         confirm_destruction(confirmation, &describe_losses(names, losses))?;
     }

@@ -6,23 +6,27 @@ use agent_socket::{AgentInfo, AgentRole, DisableNodeRequest};
 use anyhow::Result;
 
 use crate::agent_request::{post_to_agent, request_agent_info};
-use crate::commands::cluster::volume::offer_to_move_own_volumes;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 
 pub(crate) async fn run(
     request: &DisableNodeRequest,
-    move_volumes: bool,
     socket: &Path,
-    as_json: bool,
     confirmation: Confirmation,
 ) -> Result<String> {
     let info = request_agent_info(socket).await.ok();
     if let Some(loss) = describe_loss(info.as_ref()) {
-        confirm_destruction(confirmation, loss)?;
-    }
-    if move_volumes || !(request.force || info.is_some_and(|info| info.is_last_node)) {
-        offer_to_move_own_volumes(socket, move_volumes, !as_json && confirmation == Confirmation::Ask)
-            .await?;
+        let volumes = if info.is_some_and(|info| info.is_last_node) {
+            "Local volumes stay on this node's disk."
+        } else if request.force {
+            "With --force, local volumes stay on this node's disk. Their pods cannot run elsewhere, unless they \
+             continue from a copy, without the latest changes."
+        } else {
+            "Local volumes move to another node first."
+        };
+        confirm_destruction(confirmation, &format!("{loss}\n{volumes}"))?;
+        if confirmation == Confirmation::Given {
+            println!("{volumes}");
+        }
     }
     Ok(post_to_agent(socket, request).await?)
 }

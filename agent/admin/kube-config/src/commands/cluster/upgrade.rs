@@ -165,7 +165,7 @@ fn confirm_notices<'a>(
 ) -> Result<()> {
     match notices.into_iter().map(ToString::to_string).collect::<Vec<_>>().join("\n").as_str() {
         "" => {}
-        text if confirmation == Confirmation::Ask => confirm_destruction(confirmation, text)?,
+        text if confirmation != Confirmation::Given => confirm_destruction(confirmation, text)?,
         text => println!("{text}"),
     }
     Ok(())
@@ -190,7 +190,7 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path, confirmation: Confir
         source,
         keys,
         keys_directory: std::path::absolute(&args.keys)?,
-        accepts_new_risks: confirmation != Confirmation::Ask,
+        accepts_new_risks: confirmation == Confirmation::Given,
         allow_older: args.allow_older,
     };
     cluster::run(options, socket, confirmation).await

@@ -3,27 +3,22 @@
 mod deleted;
 mod own_data;
 
-use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use agent_socket::{
-    ClaimName, OwnVolumeQuery, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
-};
-use anyhow::{Context, Result, bail};
+use agent_socket::{ClaimName, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary};
+use anyhow::Result;
+use api_client::ResourceApi;
 use clap::Subcommand;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use resources::values::time::format_human_duration;
 use sys::format_size;
 
-use crate::agent_request::post_to_agent;
+use crate::agent_request::{connect_as_administrator, post_to_agent};
 use crate::commands::cluster::info::request_problems;
 use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
 use crate::output::problems::format_problem;
 use crate::output::table::align_columns;
-
-/// `disable-node` has its own messages for a cluster that does not answer.
-const OWN_VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeSubcommand {
@@ -138,6 +133,12 @@ fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
         VolumeSubcommand::Recover { claim, copy_of: None, from: Some(from), .. } => {
             (claim, format!("the data on {from}"))
         }
+        VolumeSubcommand::Recover { claim, copy_of: None, from: None, .. } => {
+            return Some(format!(
+                "{claim} will continue with its newest copy, whose age `kube-config volume ls` shows. What was written \
+                 after that copy will be missing."
+            ));
+        }
         _ => return None,
     };
     Some(format!(
@@ -146,13 +147,32 @@ fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
     ))
 }
 
+/// A claim without a volume has no data that the command could replace.
+async fn is_claim_without_volume(command: &VolumeSubcommand, socket: &Path) -> Result<bool> {
+    let (VolumeSubcommand::Undelete { claim, .. } | VolumeSubcommand::Restore { claim, .. }) = command else {
+        return Ok(false);
+    };
+    let api = ResourceApi::<PersistentVolumeClaim>::namespaced(
+        connect_as_administrator(socket).await?,
+        &claim.namespace,
+    );
+    let Some(claim) = api.get_opt(&claim.name).await? else { return Ok(true) };
+    // `undelete` waits until a deleted claim is gone.
+    let is_gone =
+        matches!(command, VolumeSubcommand::Undelete { .. }) && claim.metadata.deletion_timestamp.is_some();
+    Ok(is_gone || claim.spec.is_none_or(|spec| spec.volume_name.is_none()))
+}
+
 pub(crate) async fn run(
     command: &VolumeSubcommand,
     socket: &Path,
     as_json: bool,
     confirmation: Confirmation,
 ) -> Result<()> {
-    if let Some(loss) = describe_loss(command) {
+    if let Some(loss) = describe_loss(command)
+        && confirmation != Confirmation::Given
+        && !is_claim_without_volume(command, socket).await?
+    {
         confirm_destruction(confirmation, &loss)?;
     }
     let request = match command {
@@ -212,49 +232,6 @@ async fn list_volumes(socket: &Path, as_json: bool) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Runs before a node leaves its cluster. In a script, the volumes stay unless `is_confirmed` is set.
-pub(crate) async fn offer_to_move_own_volumes(
-    socket: &Path,
-    is_confirmed: bool,
-    may_ask: bool,
-) -> Result<()> {
-    let response =
-        tokio::time::timeout(OWN_VOLUMES_TIMEOUT, post_to_agent(socket, &OwnVolumeQuery::ListOwn)).await;
-    let claims: Vec<ClaimName> = match response {
-        Ok(Ok(claims)) => claims,
-        Ok(Err(error)) if is_confirmed => return Err(error.into()),
-        Err(_) if is_confirmed => bail!("cannot move the volumes: the cluster does not answer"),
-        _ => return Ok(()),
-    };
-    if claims.is_empty() {
-        return Ok(());
-    }
-    println!(
-        "This node has the volumes of {}",
-        claims.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-    );
-    if is_confirmed || (may_ask && ask_for_move()?) {
-        post_to_agent(socket, &VolumeRequest::MoveOwn).await.context("the node stays in its cluster")?;
-    } else {
-        println!(
-            "They stay on its disk (disable-node --move-volumes moves them). Their pods cannot run elsewhere, unless a \
-             claim has bramble.io/recover-after: it then continues from its copy, without the latest changes"
-        );
-    }
-    Ok(())
-}
-
-fn ask_for_move() -> Result<bool> {
-    eprint!("Move them to another node? [Y/n] ");
-    let mut answer = String::new();
-    let length = io::stdin().read_line(&mut answer).context("cannot read the answer")?;
-    match answer.trim().to_lowercase().as_str() {
-        "" | "y" | "yes" if length > 0 => Ok(true),
-        "n" | "no" => Ok(false),
-        _ => bail!("nothing was changed"),
-    }
 }
 
 fn format_usage(bytes: Option<u64>) -> String {

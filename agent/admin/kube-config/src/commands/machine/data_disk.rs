@@ -178,11 +178,8 @@ fn describe_move(data_move: &DataMove) -> String {
 
 fn confirm_move(data_move: &DataMove, confirmation: Confirmation) -> Result<()> {
     let description = describe_move(data_move);
-    if confirmation != Confirmation::Ask {
+    if confirmation == Confirmation::Given {
         println!("{description}");
-    }
-    if confirmation == Confirmation::NoTerminal {
-        bail!("nothing was changed: add --yes to continue without a terminal");
     }
     let has_content = data_move.target.as_ref().is_some_and(|(_, content)| *content != DiskContent::Nothing);
     if data_move.kind == MoveKind::Format && has_content {

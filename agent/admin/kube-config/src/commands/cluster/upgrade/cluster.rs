@@ -83,7 +83,7 @@ pub(super) async fn run(
 }
 
 fn confirm_risks(risks: &[String], confirmation: Confirmation) -> Result<()> {
-    if confirmation == Confirmation::Ask && !risks.is_empty() {
+    if confirmation != Confirmation::Given && !risks.is_empty() {
         let loss = format!("{}\nThe reboots of an upgrade could now lose a node or data.", risks.join("\n"));
         return confirm_destruction(confirmation, &loss);
     }
@@ -166,6 +166,15 @@ mod tests {
     use boot_slots::Slot;
 
     use super::*;
+
+    #[test]
+    fn risk_stops_an_upgrade_without_a_terminal() {
+        let risks = ["The copy of default/db fails.".to_owned()];
+        let error = confirm_risks(&risks, Confirmation::NoTerminal).unwrap_err().to_string();
+        assert!(error.contains(&risks[0]) && error.contains("--yes"), "{error}");
+        confirm_risks(&risks, Confirmation::Given).unwrap();
+        confirm_risks(&[], Confirmation::NoTerminal).unwrap();
+    }
 
     #[test]
     fn only_a_complete_installation_counts_as_a_new_update() {

@@ -28,7 +28,7 @@ pub(super) fn format_table(volumes: &[DeletedVolumeSummary]) -> Vec<String> {
 }
 
 pub(super) async fn erase(name: &str, socket: &Path, confirmation: Confirmation) -> Result<()> {
-    if confirmation == Confirmation::Ask {
+    if confirmation != Confirmation::Given {
         let data =
             post_to_agent(socket, &VolumeErasureQuery::PreviewErasure { name: name.to_owned() }).await?;
         let table = format_table(&data).join("\n");
