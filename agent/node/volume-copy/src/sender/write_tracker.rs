@@ -1,8 +1,8 @@
 //! Finds out which blocks of large files are written, so that a pause need not last until the whole file is read.
 //!
 //! Linux has no interface for this, but its tracepoint `writeback_dirty_folio` reports each page of the page cache that
-//! becomes dirty. The other ways to change a file are known for ext4, and end the tracking of that file. Without the
-//! tracker, files are read completely.
+//! becomes dirty, and `iomap_dio_complete` reports direct I/O before the program learns of its end. The other ways to
+//! change a file are known for ext4, and end the tracking of that file. Without the tracker, files are read completely.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
@@ -17,9 +17,10 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use crate::block::{BLOCK_BYTES, block_count};
 
 const DIRTY_FOLIO_EVENT: &str = "writeback/writeback_dirty_folio";
-/// Changes that bypass the page cache. The first event exists since Linux 6.4.
-const BYPASS_EVENTS: [&str; 6] = [
-    "iomap/iomap_dio_rw_begin",
+/// It exists since Linux 6.4, and does not tell reads from writes. A read only causes a needless comparison.
+const DIRECT_IO_EVENT: &str = "iomap/iomap_dio_complete";
+/// The other changes that bypass the page cache.
+const BYPASS_EVENTS: [&str; 5] = [
     "ext4/ext4_truncate_enter",
     "ext4/ext4_punch_hole",
     "ext4/ext4_zero_range",
@@ -36,6 +37,10 @@ enum WriteEvent {
     DirtyFolio {
         inode: u64,
         page: u64,
+    },
+    DirectIo {
+        inode: u64,
+        bytes: Range<u64>,
     },
     Bypass {
         inode: u64,
@@ -62,7 +67,14 @@ fn parse_event(line: &str, device_number: &str) -> Option<WriteEvent> {
     if (major, minor) != device_number.split_once(':')? {
         return Some(WriteEvent::OtherFileSystem);
     }
-    Some(WriteEvent::Bypass { inode: number_after(" ino ")? })
+    let inode = number_after(" ino ")?;
+    // The offset is the end of the transferred bytes. A failed request has a negative result, and an unknown effect.
+    Some(match number_after(" offset ").zip(number_after(" ret ")) {
+        Some((end, length)) if DIRECT_IO_EVENT.ends_with(name) => {
+            WriteEvent::DirectIo { inode, bytes: end.checked_sub(length)?..end }
+        }
+        _ => WriteEvent::Bypass { inode },
+    })
 }
 
 /// The event lacks the size of the folio. But a folio is aligned to its size, and at most as large as a huge page.
@@ -103,7 +115,7 @@ impl TraceInstance {
 
     fn select_inodes<'a>(&self, inodes: impl Iterator<Item = &'a u64>) -> io::Result<()> {
         let filter = inodes.map(|inode| format!("ino=={inode}")).collect::<Vec<_>>().join("||");
-        for event in BYPASS_EVENTS.into_iter().chain([DIRTY_FOLIO_EVENT]) {
+        for event in BYPASS_EVENTS.into_iter().chain([DIRECT_IO_EVENT, DIRTY_FOLIO_EVENT]) {
             let directory = self.directory.join("events").join(event);
             fs::write(directory.join("filter"), &filter)?;
             fs::write(directory.join("enable"), "1")?;
@@ -193,6 +205,11 @@ impl WriteTracker {
                         changes.blocks.extend(blocks_of_folio(page, page_bytes));
                     }
                 }
+                Some(WriteEvent::DirectIo { inode, bytes }) => {
+                    if let Some(changes) = self.changes.get_mut(&inode) {
+                        changes.blocks.extend(bytes.start / BLOCK_BYTES as u64..block_count(bytes.end));
+                    }
+                }
                 Some(WriteEvent::Bypass { inode }) => {
                     self.changes.remove(&inode);
                     self.bypassed_inodes.insert(inode);
@@ -252,9 +269,16 @@ mod tests {
     fn lines_of_the_trace_are_parsed() {
         let dirty = parse_event("writeback_dirty_folio: bdi 179:0: ino=12 index=7", "179:4");
         assert_eq!(dirty, Some(WriteEvent::DirtyFolio { inode: 12, page: 7 }));
-        for line in
-            ["iomap_dio_rw_begin: dev 8:0 ino 0x1f size 0x0", "ext4_truncate_enter: dev 8,0 ino 31 blocks 8"]
-        {
+        let direct_io = |result| {
+            format!(
+                "iomap_dio_complete: dev 8:0 ino 0x1f size 0x9000 offset 0x5000 flags DIRECT aio 1 error 0 ret {result}"
+            )
+        };
+        assert_eq!(
+            parse_event(&direct_io(4096), "8:0"),
+            Some(WriteEvent::DirectIo { inode: 31, bytes: 0x4000..0x5000 })
+        );
+        for line in [direct_io(-5).as_str(), "ext4_truncate_enter: dev 8,0 ino 31 blocks 8"] {
             assert_eq!(parse_event(line, "8:0"), Some(WriteEvent::Bypass { inode: 31 }));
             assert_eq!(parse_event(line, "8:1"), Some(WriteEvent::OtherFileSystem));
         }
@@ -273,6 +297,25 @@ mod tests {
         use super::*;
         use crate::tests::with_ext4_fixture;
         use crate::tree::SourceTree;
+
+        #[test]
+        fn direct_write_marks_only_its_blocks() {
+            #[repr(align(4096))]
+            struct Page([u8; 4096]);
+
+            with_ext4_fixture(|fixture| {
+                let (path, flags) = (fixture.source.join("table"), OFlags::WRONLY | OFlags::DIRECT);
+                fs::write(&path, vec![1; 1 << 20]).unwrap();
+                let file = File::from(rustix::fs::open(&path, flags, Mode::empty()).unwrap());
+                let (inode, root) =
+                    (file.metadata().unwrap().ino(), SourceTree::open(&fixture.source).unwrap());
+                let mut tracker = WriteTracker::new(&root.root_status().unwrap());
+                tracker.take_changed_blocks(inode, 1 << 20);
+                let page = Page([2; 4096]);
+                rustix::io::pwrite(&file, &page.0, 5 * BLOCK_BYTES as u64).unwrap();
+                assert_eq!(tracker.peek_changed_blocks(inode, 1 << 20), Some([5].into()));
+            });
+        }
 
         #[test]
         fn truncation_ends_the_tracking_only_on_its_own_file_system() {
