@@ -95,6 +95,7 @@ impl ControlPlaneArgs {
             static_tokens: tokens,
             disabled_admission_plugins: self.disable_admission.iter().cloned().collect::<BTreeSet<_>>(),
             is_kubeconfig_pending: Arc::new(AtomicBool::new(true)),
+            ..ControlPlaneOptions::default()
         })
     }
 }

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from benchmarks.harness import lab, report
 from benchmarks.harness.lab import run_on_node
-from benchmarks.storage.volumes import CLAIM, MemorySampler
+from benchmarks.storage.volumes import MemorySampler, create_empty_volume
 
 FILES_PER_DIRECTORY = 1000
 SMALL_VOLUME_FILES = 10_000
@@ -17,10 +17,7 @@ CHANGE_TEN_FILES = "while sleep 1; do for i in 0 1 2 3 4 5 6 7 8 9; do date >>/d
 
 def create_application(api: lab.ApiClient, files: int) -> str:
     """Returns the name of the volume."""
-    api.request("POST", "/api/v1/namespaces/default/persistentvolumeclaims", CLAIM)
-    run_on_node(1, "kubectl", "wait", "pvc/data", "--for=jsonpath={.status.phase}=Bound")
-    (volume,) = api.request("GET", "/api/v1/persistentvolumes")["items"]
-    root = lab.node_file(1, volume["spec"]["local"]["path"])
+    root = create_empty_volume()
     for number in range(files):
         directory, file = divmod(number, FILES_PER_DIRECTORY)
         if file == 0:
@@ -37,7 +34,7 @@ def create_application(api: lab.ApiClient, files: int) -> str:
     spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod_spec}}
     api.request("POST", "/apis/apps/v1/namespaces/default/deployments", {"metadata": {"name": "writer"}, "spec": spec})
     run_on_node(1, "kubectl", "rollout", "status", "deployment/writer")
-    return volume["metadata"]["name"]
+    return root.name
 
 
 def read_step(api: lab.ApiClient, volume: str) -> str | None:

@@ -12,10 +12,7 @@ from benchmarks.harness.lab import first_match, run_on_node
 from benchmarks.harness.sampler import Sampler
 
 INTERVAL_SECONDS = 5
-CLAIM = {
-    "metadata": {"name": "data", "annotations": {"volume.kubernetes.io/selected-node": "node1"}},
-    "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}},
-}
+CLAIM_SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}
 
 
 def read_counter(pid: int, file: str, name: str) -> int:
@@ -54,18 +51,23 @@ def wait_for_copy() -> None:
     sys.exit("no copy was made within half an hour")
 
 
-def create_empty_volume() -> Path:
+def create_empty_volume(name: str = "data", has_default_copy: bool = False) -> Path:
     """Returns its directory on this machine."""
-    lab.ApiClient().request("POST", "/api/v1/namespaces/default/persistentvolumeclaims", CLAIM)
-    run_on_node(1, "kubectl", "wait", "pvc/data", "--for=jsonpath={.status.phase}=Bound")
-    path = run_on_node(1, "kubectl", "get", "pv", "-o", "jsonpath={.items[0].spec.local.path}")
+    annotations = {"volume.kubernetes.io/selected-node": "node1"} | (
+        {} if has_default_copy else {"bramble.io/copy-interval": "off"}
+    )
+    claim = {"metadata": {"name": name, "annotations": annotations}, "spec": CLAIM_SPEC}
+    lab.ApiClient().request("POST", "/api/v1/namespaces/default/persistentvolumeclaims", claim)
+    run_on_node(1, "kubectl", "wait", f"pvc/{name}", "--for=jsonpath={.status.phase}=Bound")
+    selector = f'{{.items[?(@.spec.claimRef.name=="{name}")].spec.local.path}}'
+    path = run_on_node(1, "kubectl", "get", "pv", "-o", f"jsonpath={selector}")
     volume = lab.CLUSTER.directory / "n1/disk" / path.lstrip("/")
     volume.mkdir(parents=True, exist_ok=True)
     return volume
 
 
 def enable_copies() -> None:
-    run_on_node(1, "kubectl", "annotate", "pvc", "data", f"bramble.io/copy-interval={INTERVAL_SECONDS}s")
+    run_on_node(1, "kubectl", "annotate", "--overwrite", "pvc", "data", f"bramble.io/copy-interval={INTERVAL_SECONDS}s")
 
 
 def create_volume() -> Path:

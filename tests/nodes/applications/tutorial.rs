@@ -84,9 +84,8 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
         add_item,
         delete,
         undelete,
-        copy,
-        list_volumes,
         back_up,
+        list_volumes,
         recover,
         read_list,
         automate,
@@ -113,7 +112,6 @@ fn application_of_the_tutorial_survives_a_pulled_plug() {
     terminal.run(undelete);
     terminal.wait_for_output(read_list, LIST_ENTRY);
 
-    terminal.run(copy);
     let volumes = terminal.wait_for_output(list_volumes, " old");
     let volume_node: usize = volumes
         .split_whitespace()

@@ -2,9 +2,10 @@
 
 use api_client::node::failed_self_test;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use machine_monitor::ProblemKind;
+use machine_monitor::{OwnerInput, ProblemKind};
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
+use crate::state::settings::start_backup_server;
 
 drills! {
     #[ignore = "slow: hack/test --release"]
@@ -22,7 +23,9 @@ drills! {
 
     #[ignore = "slow: hack/test --release"]
     fn volumes_of_a_single_node() { DrillCluster::start("drill-volumes", "--nodes 1 --disk 1G") } run_in_turn {
+        unprotected_volume => [VolumesUnprotected],
         copy_without_node => [CopyHasNoNode],
+        runaway_writer => [VolumeExceedsClaim],
         recreated_claim => [EarlierDataExists],
         only_card_fails => [ReadOnlyDisk],
     }
@@ -137,6 +140,40 @@ fn copy_without_node(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default().with_volume());
     drill.run("kubectl annotate pvc data bramble.io/copy-interval=1h");
     drill.repair_risk();
+}
+
+fn unprotected_volume(drill: &mut DrillRun<'_>) {
+    drill.deploy(Application::default().with_volume());
+    let (_server, url) = start_backup_server(drill.cluster);
+    drill.knows(OwnerInput::BackupTarget, &url);
+    drill.skips("annotate");
+    let problems = drill.repair_risk();
+    assert!(
+        problems.iter().any(|problem| problem.explanation.contains("unprotected-volume/data")),
+        "{problems:#?}"
+    );
+    drill.run("kube-config auto-backup disable --yes");
+}
+
+/// An idle volume beyond its claim and a deleted volume share the disk with a volume that grows by 4 MiB a second.
+fn runaway_writer(drill: &mut DrillRun<'_>) {
+    for name in ["idle", "deleted"] {
+        drill.apply(&format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}}}, spec: {{accessModes: [ReadWriteOnce], \
+             resources: {{requests: {{storage: 1Mi}}}}}}}}\n---\n\
+             {{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 0, \
+             volumes: [{{name: d, persistentVolumeClaim: {{claimName: {name}}}}}], containers: [{{name: main, image: busybox, \
+             command: [sleep, '9999'], volumeMounts: [{{name: d, mountPath: /d}}]}}]}}}}"
+        ));
+        drill.run(&format!("kubectl wait --for condition=Ready --timeout=180s pod/{name} && kubectl exec {name} -- fallocate -l 150M /d/{name}.data"));
+    }
+    drill.run("kubectl delete pod/deleted pvc/deleted");
+    drill.deploy(Application::default().with_volume());
+    drill.run("kubectl exec deployment/app -- sh -c 'fallocate -l 400M /data/0; for i in $(seq 60); do fallocate -l 4M /data/$i; sleep 1; done' || true");
+    let problems = drill.repair();
+    assert_eq!(problems.len(), 1, "{problems:#?}");
+    drill.run("kubectl exec idle -- true && ls /var/lib/bramble/volumes/.replaced/*/deleted.data");
+    drill.run("kubectl exec deployment/app -- sh -c 'rm /data/[0-9]*'");
 }
 
 fn recreated_claim(drill: &mut DrillRun<'_>) {

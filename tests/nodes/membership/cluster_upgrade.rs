@@ -8,7 +8,7 @@ const OLD_SYSTEM: &str = "Bramble 0.0.9 (rpi-3)";
 
 #[test]
 fn worker_directs_an_upgrade_after_a_backup() {
-    let cluster = TestCluster::start("upgrade", "--nodes 2 --no-workload");
+    let cluster = TestCluster::start("cluster-upgrade", "--nodes 2 --no-workload");
     cluster.run(1, &format!("rm /etc/os-release && echo 'PRETTY_NAME=\"{OLD_SYSTEM}\"' >/etc/os-release"));
     cluster.run_node_actions(1, "--restart-agent");
     cluster.api::<Node>().wait_for("node1", "is Ready with the system of a card", |node| {

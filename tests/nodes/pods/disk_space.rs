@@ -20,7 +20,7 @@ fn start_pod_with_volume(cluster: &TestCluster, name: &str, class: &str, mebibyt
     let mut spec = pod_spec(&json!(["sleep", "9999"]), 1);
     spec["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!(name);
     let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "annotations": {"bramble.io/copy-interval": "off"}},
             "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "40Mi"}}}},
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}]});
     apply_manifest(cluster, &objects.to_string());
@@ -61,6 +61,26 @@ fn list_erased_volumes(cluster: &TestCluster) -> Vec<&'static str> {
     DELETED_VOLUMES.into_iter().filter(|name| !files.contains(&format!("/{name}.data"))).collect()
 }
 
+/// The volume has more files than the disk has free inodes, so a restore has to keep the unchanged files.
+fn check_restore_with_few_inodes(cluster: &TestCluster) {
+    let volume = cluster.run(1, "rm /var/filler && dirname /var/lib/bramble/volumes/pvc-*/saved.data");
+    let volume = volume.trim();
+    cluster.run(
+        1,
+        &format!("cd {volume} && for i in $(seq 3000); do echo $i >$i; done && kube-config auto-backup run"),
+    );
+    cluster.run(
+        1,
+        "mkdir /var/inodes && cd /var/inodes && seq $(($(stat -fc '%d - %c / 16' .) - 1500)) | xargs touch",
+    );
+    let output = cluster.run(
+        1,
+        &format!("echo changed >{volume}/7 && kube-config volume restore saved --at $(date +%F) --yes"),
+    );
+    assert!(output.contains("no room for the volume twice"), "{output}");
+    cluster.run(1, &format!("grep -x 7 {volume}/7 && rm -r /var/inodes"));
+}
+
 #[test]
 #[ignore = "slow: hack/test --release"]
 fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
@@ -86,9 +106,9 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     load_image(cluster, 0);
     let has_unused_image = || !cluster.run(1, "find /var/lib/bramble/layers -name file -size 16M").is_empty();
 
+    assert!(has_unused_image());
     fill_disk(cluster, BELOW_RESERVE);
     assert_eq!(push_blob(cluster, 120), "413");
-    assert!(has_unused_image());
     assert_eq!(push_blob(cluster, 8), "201");
     assert!(!has_unused_image());
     assert_eq!(list_erased_volumes(cluster), [""; 0]);
@@ -117,6 +137,15 @@ fn room_is_made_from_unused_images_and_then_from_the_oldest_deleted_volumes() {
     assert_container_kept_running(cluster, 1, &pod);
     assert_eq!(list_erased_volumes(cluster), ["push", "load", "pull", "restore", "eviction"]);
 
+    cluster.wait_until_ok("the owner is told of the erasure", |cluster| {
+        let info =
+            cluster.try_run(1, "kube-config info").stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        info.contains("has erased its data of the deleted volume default/eviction").then_some(()).ok_or(info)
+    });
+
+    check_restore_with_few_inodes(cluster);
+    assert_container_kept_running(cluster, 1, &pod);
+
     cluster.run(1, "fallocate -l 15872K /var/ssd/filler");
     cluster.wait_until("the other disk has room", |cluster| {
         list_erased_volumes(cluster).contains(&"other-disk").then_some(())
@@ -134,19 +163,30 @@ fn a_move_a_copy_and_a_backup_file_make_room() {
         cluster.api::<PersistentVolume>().wait_for_list("the volume is deleted", <[_]>::is_empty);
     }
     cluster.run(1, "kubectl uncordon node2 && kubectl cordon node1");
-    for name in ["moved", "copied"] {
+    for name in ["moved", "copied", "plain"] {
         start_pod_with_volume(cluster, name, "local-path", 8);
     }
     cluster.run(1, "kubectl uncordon node1 && kubectl delete pod moved");
     let list_files =
         || cluster.run(1, "find /var/lib/bramble/volumes -name '*.data' -printf '%f\n' | sort | xargs");
 
+    // A default copy yields its space before any deleted volume, and nothing is erased to get it back.
+    let all_deleted_files = list_files();
+    cluster.run(1, "kubectl annotate pvc plain bramble.io/copy-interval-");
+    cluster.run(1, r#"kubectl patch clustersettings cluster --type merge -p '{"spec":{"volumes":{"copyInterval":"5s"}}}'"#);
+    cluster.wait_for_success(1, "kube-config volume export plain - | tar -t | grep plain.data");
+    // The unused image of the deleted pods is too small for this shortage.
+    fill_disk(cluster, BELOW_RESERVE - 10);
+    cluster.wait_for_success(1, "! ls /var/lib/bramble/volumes/.copies/pvc-*/info");
+    cluster.wait_for_success(1, "kube-config volume ls | grep 'half of the spare space'");
+    assert_eq!(list_files(), all_deleted_files);
+
     fill_disk(cluster, BELOW_RESERVE);
     cluster.run(1, "kube-config volume move moved node1");
     assert_eq!(list_files(), "2-copy.data 3-file.data 4-newest.data moved.data\n");
 
     fill_disk(cluster, BELOW_RESERVE);
-    cluster.run(1, "kubectl annotate pvc copied bramble.io/copy-interval=1h");
+    cluster.run(1, "kubectl annotate --overwrite pvc copied bramble.io/copy-interval=1h");
     cluster.wait_for_success(1, "kube-config volume export copied - | tar -t | grep copied.data");
     assert_eq!(list_files(), "3-file.data 4-newest.data moved.data\n");
 

@@ -1,6 +1,7 @@
 //! Copies, moves and recoveries of local volumes. Node 1 keeps running, and the volumes are on the other two.
 
 mod architectures;
+mod default_copies;
 mod deleted;
 mod two_nodes;
 
@@ -98,10 +99,13 @@ pub fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
 }
 
 pub fn database_pod_spec() -> Value {
-    let script = tests::repository_root()
-        .join("tests/plugins/databases.py")
-        .canonicalize()
-        .expect("the script exists");
+    script_pod_spec("databases.py")
+}
+
+/// Runs a script of tests/plugins with the programs of this machine.
+fn script_pod_spec(name: &str) -> Value {
+    let script =
+        tests::repository_root().join("tests/plugins").join(name).canonicalize().expect("the script exists");
     let mut spec = pod_spec(&json!(["/usr/bin/python3", "/databases.py"]), 1);
     spec["securityContext"] = json!({"runAsUser": 65534, "runAsGroup": 65534});
     for (name, host_path, path) in [
@@ -125,8 +129,12 @@ fn start_databases(name: &str) -> TestCluster {
 
 #[test]
 fn databases_continue_from_copies_after_power_cuts() {
-    let cluster = start_databases("volume-copies");
+    let cluster = start_application("volume-copies", &json!({}), &database_pod_spec());
     assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
+    cluster.wait_for_volumes(1, "the claim has a copy without any setting", |list| {
+        list.volumes[0].copy.as_ref().is_some_and(|copy| copy.age_seconds.is_some())
+    });
+    cluster.run(1, r#"kubectl patch clustersettings cluster --type merge -p '{"spec":{"volumes":{"copyInterval":"5s"}}}'"#);
     wait_for_new_copy(&cluster, "node3");
     assert!(
         cluster
@@ -136,6 +144,7 @@ fn databases_continue_from_copies_after_power_cuts() {
 
     kill_node(&cluster, 2);
     assert!(cluster.expect_failure(1, "kube-config volume move data node3").contains("volume recover"));
+    assert!(cluster.expect_failure(1, "kube-config volume recover data").contains("The copy on node3 is "));
     let output = cluster.run(1, "kube-config volume recover --yes default/data");
     assert!(
         output.contains("is on node3, and is ") && output.contains("Recovered default/data on node3"),
@@ -145,6 +154,7 @@ fn databases_continue_from_copies_after_power_cuts() {
     assert!(first_counts.iter().all(|count| *count > 0), "{first_counts:?}");
 
     // The node that returns keeps its directory, and gets the copies.
+    cluster.run(1, "kubectl annotate pvc data bramble.io/copy-interval=5s");
     start_node(&cluster, 2);
     wait_for_new_copy(&cluster, "node2");
     cluster.wait_for_volumes(1, "node2 has older data", |list| !list.other_data.is_empty());
@@ -165,7 +175,10 @@ fn databases_continue_from_copies_after_power_cuts() {
     assert!(table.contains("until you delete it") && table.contains("/.replaced/pvc-"), "{table}");
 
     // The only copy has become the volume, but node3 returns with its directory.
-    cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after- bramble.io/copy-interval-");
+    cluster.run(
+        1,
+        "kubectl annotate --overwrite pvc data bramble.io/recover-after- bramble.io/copy-interval=off",
+    );
     start_node(&cluster, 3);
     kill_node(&cluster, 2);
     assert!(

@@ -73,7 +73,7 @@ fn applications_return_after_the_loss_of_one_node_and_of_all_nodes() {
     let _server =
         LanServer::start(cluster, &format!("restic-rest-server --no-auth --path nas --listen {nas}"), &nas);
     cluster.wait_for_three_voters(1);
-    deploy_application(cluster, &json!({}), &database_pod_spec());
+    deploy_application(cluster, &json!({"bramble.io/copy-interval": "off"}), &database_pod_spec());
     cluster.run(1, "kubectl cordon node2");
     deploy_site(cluster);
     cluster.run(1, &format!("kubectl uncordon node1 node2 && kube-config notify {}", ntfy.topic_url()));

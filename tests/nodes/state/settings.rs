@@ -209,7 +209,7 @@ fn check_removals(cluster: &TestCluster, address: &str) {
 fn check_commands(cluster: &TestCluster, repository: &str) {
     cluster.run(2, "kube-config cluster-address off && kube-config notify test && kube-config notify off");
     cluster.expect_failure(2, "kube-config notify test");
-    let key = cluster.run(2, &format!("kube-config auto-backup enable {repository} --at 4:30"));
+    let key = cluster.run(2, &format!("kube-config auto-backup enable --yes {repository} --at 4:30"));
     let spec = &cluster.kubectl_get("clustersettings cluster")["spec"];
     assert!(spec["clusterAddress"] == "" && spec["notifications"]["enabled"] == false, "{spec}");
     assert!(spec["backups"]["time"] == "04:30" && spec["backups"]["timeZone"].is_null(), "{spec}");

@@ -67,6 +67,11 @@ pub enum ClusterFact {
         claim: String,
         event_time: i64,
     },
+    /// Deleted data was erased before its time. `id` names that data.
+    VolumeErased {
+        claim: String,
+        id: String,
+    },
     ReplicaRecovered {
         node: String,
         event_time: i64,
@@ -79,6 +84,7 @@ impl ClusterFact {
         match self {
             Self::UncleanBoot { node, boot_id, .. } => (format!("boot/{node}"), boot_id.clone()),
             Self::NodeVersion { node, version } => (format!("version/{node}"), version.clone()),
+            Self::VolumeErased { id, .. } => (format!("erasure/{id}"), String::new()),
             Self::Incarnation(number) => ("incarnation".to_owned(), number.to_string()),
             Self::VolumeRecovered { claim: name, event_time }
             | Self::ReplicaRecovered { node: name, event_time } => {
@@ -88,7 +94,7 @@ impl ClusterFact {
     }
 
     fn to_incident(&self, clock: ClockReading) -> Incident {
-        use HistoryEntryKind::{PowerCut, Recovery, Update};
+        use HistoryEntryKind::{Erasure, PowerCut, Recovery, Update};
         let (kind, text, name) = match self {
             Self::UncleanBoot { node, .. } => {
                 (PowerCut, "Started after a power cut or reset".into(), Some(node))
@@ -98,6 +104,9 @@ impl ClusterFact {
             }
             Self::Incarnation(_) => (Recovery, "The cluster's state was restored".into(), None),
             Self::VolumeRecovered { claim, .. } => (Recovery, "Volume recovered".into(), Some(claim)),
+            Self::VolumeErased { claim, .. } => {
+                (Erasure, "Deleted volume erased early on a full disk".into(), Some(claim))
+            }
             Self::ReplicaRecovered { node, .. } => {
                 (Recovery, "Damaged cluster state recovered".into(), Some(node))
             }

@@ -15,12 +15,14 @@ mod recovery;
 mod reported;
 mod storage;
 mod symptoms;
+mod volumes;
 mod workloads;
 
 use std::collections::BTreeMap;
 
 use cluster::raft_status::RaftStatus;
 use jiff::Timestamp;
+use machine_monitor::ProblemKind;
 
 use crate::cluster_cache::ClusterCache;
 use crate::collector::{ClusterProblem, ProblemCause, ProblemCollector};
@@ -104,6 +106,7 @@ pub fn collect_problems(
     nodes::add_majority_problem(&mut problems, &sources);
     nodes::add_machine_problems(&mut problems, &sources);
     objects::add_claim_problems(&mut problems, &sources);
+    volumes::add_stopped_writers(&mut problems, &sources);
     workloads::add_workload_problems(&mut problems, &sources);
     // Without a leader, no controller starts Jobs, and the cached times are outdated.
     if raft.leader.is_some() {
@@ -113,8 +116,11 @@ pub fn collect_problems(
     reported::add_reported_problems(&mut problems, &sources, reported::is_backend_fault);
     objects::add_site_problems(&mut problems, cache);
     reported::add_reported_problems(&mut problems, &sources, |fault| {
-        !reported::is_backend_fault(fault) && !symptoms::is_symptom(fault)
+        !reported::is_backend_fault(fault)
+            && !symptoms::is_symptom(fault)
+            && !fault.is(ProblemKind::VolumesUnprotected)
     });
+    volumes::add_unprotected_volumes(&mut problems, &sources);
     objects::add_shared_services(&mut problems, cache);
     objects::add_stopped_services(&mut problems, cache);
     symptoms::add_slow_links(&mut problems, &sources);

@@ -13,6 +13,7 @@ use cluster_settings::{
 use k8s_openapi::api::core::v1::Secret;
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
 use parking_lot::Mutex;
+use resources::rules::storage::VolumeDefaults;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
@@ -106,6 +107,7 @@ pub struct NodeSettings {
     state: Mutex<NodeSettingsState>,
     resolved: watch::Sender<ResolvedSettings>,
     allows_anonymous: watch::Sender<bool>,
+    volume_defaults: watch::Sender<VolumeDefaults>,
 }
 
 impl NodeSettings {
@@ -118,8 +120,8 @@ impl NodeSettings {
             ReceivedSettings::unknown()
         });
         let state = Mutex::new(NodeSettingsState { saved: saved.clone(), ..NodeSettingsState::default() });
-        let (resolved, allows_anonymous) = Default::default();
-        let settings = Self { path, file_values, state, resolved, allows_anonymous };
+        let (resolved, allows_anonymous, volume_defaults) = Default::default();
+        let settings = Self { path, file_values, state, resolved, allows_anonymous, volume_defaults };
         settings.update(|received| *received = saved);
         Arc::new(settings)
     }
@@ -149,6 +151,10 @@ impl NodeSettings {
 
     pub fn watch_anonymous_access(&self) -> watch::Receiver<bool> {
         self.allows_anonymous.subscribe()
+    }
+
+    pub fn watch_volume_defaults(&self) -> watch::Receiver<VolumeDefaults> {
+        self.volume_defaults.subscribe()
     }
 
     /// Returns the values with which the node's services start now.
@@ -231,6 +237,8 @@ impl NodeSettings {
             logins: received.logins.clone(),
             is_known: !received.is_unknown,
         };
+        let defaults = resolved.spec.volume_defaults();
+        self.volume_defaults.send_if_modified(|current| std::mem::replace(current, defaults) != defaults);
         self.resolved.send_if_modified(|current| std::mem::replace(current, resolved) != *current);
     }
 

@@ -193,7 +193,9 @@ pub(super) fn add_setting_problems(
     for claim in claims {
         let class = classes.iter().find(|class| class.name_any() == storage_class_name(claim));
         let summary = volumes.iter_mut().find(|summary| bound_volume_name(claim) == Some(&summary.volume));
-        if let (Some(summary), Err(error)) = (summary, VolumeSettings::parse(claim, class)) {
+        if let (Some(summary), Err(error)) =
+            (summary, VolumeSettings::parse(claim, class, Default::default()))
+        {
             summary.problem = Some(
                 summary
                     .problem

@@ -48,6 +48,21 @@ pub async fn list_own_volumes(client: &ApiClient, own_name: &str) -> Result<Vec<
     Ok(volumes)
 }
 
+/// Fails if a node has the copy of a volume whose own node is down, because that copy may be the last data.
+pub async fn ensure_no_copy_is_needed(client: &ApiClient, own_name: &str) -> Result<()> {
+    let nodes = list_nodes(client).await?;
+    for ClaimedVolume { claim, volume, .. } in list_volumes(client).await? {
+        let node = &volume.placement.node;
+        let is_ready =
+            nodes.iter().any(|other| other.metadata.name.as_ref() == Some(node) && is_node_ready(other));
+        ensure!(
+            is_ready || volume.copy_node.as_deref() != Some(own_name),
+            "this node may have the last data of {claim}: start {node}, or run `kube-config volume recover {claim}`"
+        );
+    }
+    Ok(())
+}
+
 fn new_request_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }

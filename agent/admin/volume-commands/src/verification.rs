@@ -44,6 +44,10 @@ impl VolumeCommand<'_> {
             Some(DataDetails { damaged_files, .. }) => {
                 format!("the copy on {node} had {damaged_files} damaged files")
             }
+            // A default copy is refused if it is too large, which a repair does not change.
+            None if owner.volume.has_default_copy => {
+                return Ok(format!("{node} has no copy to verify, and `kube-config volume ls` says why"));
+            }
             None => format!("{node} had no complete copy"),
         };
         let repair = self.run_verification(owner, &owner.volume.placement.node).await;

@@ -178,6 +178,12 @@ spec:
                 description: Local volumes.
                 type: object
                 properties:
+                  copyInterval:
+                    description: The time between two copies of a volume whose claim and class set none, or "off". The default is 15m.
+                    type: string
+                  recoverAfter:
+                    description: A volume with a copy is recovered when its node has been silent for this long, such as 30m. The default is "off".
+                    type: string
                   keepDeleted:
                     description: Whether the data of a deleted volume is kept for seven days. The default is true.
                     type: boolean

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use resources::rules::storage::{VolumeDefaults, parse_volume_duration};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::CertificatesSpec;
@@ -62,6 +63,8 @@ pub struct UpdatesSpec {
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumesSpec {
     pub keep_deleted: Option<bool>,
+    pub copy_interval: Option<String>,
+    pub recover_after: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +104,15 @@ pub struct AuditSpec {
 impl SettingsSpec {
     pub fn keeps_deleted_volumes(&self) -> bool {
         self.volumes.keep_deleted.unwrap_or(true)
+    }
+
+    pub fn volume_defaults(&self) -> VolumeDefaults {
+        let parse = |text: &Option<String>| parse_volume_duration(text.as_deref()?);
+        VolumeDefaults {
+            copy_interval: parse(&self.volumes.copy_interval)
+                .unwrap_or(VolumeDefaults::default().copy_interval),
+            recover_after: parse(&self.volumes.recover_after).flatten(),
+        }
     }
 
     pub fn allows_anonymous(&self) -> bool {

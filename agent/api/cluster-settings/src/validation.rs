@@ -5,6 +5,7 @@ mod acme;
 use ipnet::IpNet;
 use resources::cron::find_time_zone;
 use resources::rules::floating_addresses::{FloatingAddressError, FloatingAddressSettings};
+use resources::rules::storage::{VOLUME_DURATION_SYNTAX, parse_volume_duration};
 use resources::validation::names::validate_dns_subdomain;
 use resources::validation::status_causes::{StatusCauses, invalid_long_value, invalid_value, required_value};
 use rustls::pki_types::CertificateDer;
@@ -79,6 +80,9 @@ fn find_unmet_expectation(field: &str, value: &Value) -> Option<&'static str> {
         ["updates", "index"] => (text.is_empty() || is_web_address, "an http or https address"),
         // With a shorter time, healthy nodes would count as failed between two heartbeats.
         ["nodeMonitorGraceSeconds" | "voterReplacementSeconds"] => (is_between(5, u64::MAX), "at least 5"),
+        ["volumes", "copyInterval" | "recoverAfter"] => {
+            (parse_volume_duration(text).is_some(), VOLUME_DURATION_SYNTAX)
+        }
         ["ingress", "httpPort" | "httpsPort"] => (is_between(1, 65535), "between 1 and 65535"),
         ["ingress", "trustedProxies"] => (text.parse::<IpNet>().is_ok(), "a network such as 192.168.1.1/32"),
         ["audit", "log"] => (text.starts_with('/'), "an absolute path"),

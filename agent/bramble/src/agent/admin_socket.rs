@@ -88,7 +88,8 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
             agent.create_volume_command(&progress).await?.run(request).await
         })
         .handle(async |_, agent_socket::DiskSpaceRequest { directory, bytes }, _| {
-            Ok(disk_space::make_room(&directory, disk_space::SpaceNeed::Known(bytes)).await?)
+            Ok(disk_space::make_room(&directory, disk_space::SpaceNeed::Known(disk_space::one_file(bytes)))
+                .await?)
         })
         // Backups
         .handle(async |agent, request, progress| agent.create_backup(request, &progress).await)

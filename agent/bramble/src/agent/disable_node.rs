@@ -121,6 +121,8 @@ impl NodeAgent {
             node.ensure_may_leave()?;
             self.move_own_volumes(node, progress).await?;
             cluster_images::copy_registry_content(&node.control_plane, data_dir).await?;
+            // The copy of the images can take minutes, in which a new claim can get its volume here.
+            self.move_own_volumes(node, progress).await?;
             drain.drain_and_stop_pods(options, progress).await?;
             node.leave_cluster().await.map(|()| LeaveOutcome::Left { are_images_copied: true })
         };

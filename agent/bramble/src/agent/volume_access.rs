@@ -5,7 +5,7 @@ use std::time::Duration;
 use agent_socket::{ProgressReporter, no_leader_fault};
 use anyhow::{Context, Result, bail};
 use api_client::ApiClient;
-use volume_commands::{VolumeCommand, list_own_volumes, list_volumes};
+use volume_commands::{VolumeCommand, ensure_no_copy_is_needed, list_own_volumes, list_volumes};
 
 use super::NodeAgent;
 use crate::node::running_node::RunningNode;
@@ -55,6 +55,6 @@ impl NodeAgent {
             let result = async { self.create_volume_command(progress).await?.move_own_volumes().await }.await;
             result.context("cannot move its volumes (`kube-config volume move CLAIM NODE` moves one)")?;
         }
-        Ok(())
+        ensure_no_copy_is_needed(&client, &node.state.member.name).await
     }
 }

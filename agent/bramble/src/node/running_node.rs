@@ -118,7 +118,10 @@ impl RunningNode {
             settings: config.control_plane_settings(),
             files: &files,
             state: &state,
-            options: Arc::default(),
+            options: Arc::new(bramble_control_plane::options::ControlPlaneOptions {
+                volume_defaults: settings.watch_volume_defaults(),
+                ..Default::default()
+            }),
             api_listener: ports.api_listener,
         };
         let plane = ControlPlane::start(control_plane_config, bootstrap).await?;

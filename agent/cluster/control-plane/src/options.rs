@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// Options that only a control plane without a node has. A node uses the defaults.
+use resources::rules::storage::VolumeDefaults;
+use tokio::sync::watch;
+
+/// A node sets only `volume_defaults`, and uses the defaults of the other options.
 #[derive(Clone, Debug)]
 pub struct ControlPlaneOptions {
     /// Whether to run the controllers while this process leads.
@@ -20,6 +23,7 @@ pub struct ControlPlaneOptions {
     pub disabled_admission_plugins: BTreeSet<String>,
     /// True until this process has written the administrator's kubeconfig. `/readyz` fails while it is true.
     pub is_kubeconfig_pending: Arc<AtomicBool>,
+    pub volume_defaults: watch::Receiver<VolumeDefaults>,
 }
 
 impl Default for ControlPlaneOptions {
@@ -32,6 +36,7 @@ impl Default for ControlPlaneOptions {
             static_tokens: Default::default(),
             disabled_admission_plugins: BTreeSet::new(),
             is_kubeconfig_pending: Arc::default(),
+            volume_defaults: watch::Sender::default().subscribe(),
         }
     }
 }

@@ -162,6 +162,7 @@ pub struct ControllerManagerConfig {
     pub terminated_pod_limit: usize,
     /// Whether a node joined with `--no-vote`. The Node object cannot tell, because the node itself writes it.
     pub joined_without_vote: NodePredicate,
+    pub volume_defaults: resources::rules::storage::VolumeDefaults,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
     /// Receives the faults that reconciles find.
@@ -190,6 +191,7 @@ impl ControllerManagerConfig {
             ca_pem: String::new(),
             terminated_pod_limit: 500,
             joined_without_vote: NodePredicate(Arc::new(|_| false)),
+            volume_defaults: Default::default(),
             metrics: Arc::default(),
             faults: ObjectFaultRegistry::default(),
             cache_observer: None,

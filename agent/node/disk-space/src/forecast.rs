@@ -5,12 +5,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::requests::registered_storage;
+use crate::registration::registered_storage;
 
 /// A large disk gets a warning below this free space. A small disk gets it at a fifth of its size.
 pub const LOW_FREE_BYTES: u64 = 2 << 30;
 /// Pods are evicted when a twentieth of the inodes is free.
-const LOW_INODES_DIVISOR: u64 = 10;
+pub(crate) const LOW_INODES_DIVISOR: u64 = 10;
 /// The space has to shrink in this many periods in a row, so that one large download is no trend.
 const TREND_PERIODS: usize = 4;
 /// The lengths of the periods, for a runaway log and for growing data.
@@ -43,6 +43,14 @@ impl SpaceLevel {
             free_inodes: disk.f_ffree,
             ..Self::default()
         })
+    }
+
+    /// Returns the free space below which the disk is about to run full.
+    pub(crate) fn low_bytes(&self) -> u64 {
+        match self.eviction_bytes {
+            0 => LOW_FREE_BYTES.min(self.capacity_bytes / 10),
+            eviction_bytes => LOW_FREE_BYTES.min(self.capacity_bytes / 5).max(eviction_bytes / 4 * 5),
+        }
     }
 
     /// Measures a disk of the kubelet. Returns `None` if that fails, or while it is unknown which images are in use.
@@ -97,10 +105,7 @@ impl SpaceForecast {
                 .then(|| period * (periods as u32 + 1))
         });
         let time_left = trends.min();
-        let low_bytes = match level.eviction_bytes {
-            0 => LOW_FREE_BYTES.min(level.capacity_bytes / 10),
-            eviction_bytes => LOW_FREE_BYTES.min(level.capacity_bytes / 5).max(eviction_bytes / 4 * 5),
-        };
+        let low_bytes = level.low_bytes();
         let shortage = if is_below(free_bytes, low_bytes) {
             Some(SpaceShortage::FewBytes)
         } else if is_below(level.free_inodes, level.inodes / LOW_INODES_DIVISOR) {

@@ -1,19 +1,26 @@
 //! The thresholds of a disk, and the order in which its space is freed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sys::DiskUsage;
+
+use crate::usage::usage_beyond;
 
 /// Above this usage of their disk, unused images are removed although nothing needs room yet. Deleted volumes stay.
 pub const IMAGE_GC_HIGH_PERCENT: u64 = 85;
 /// The usage at which the routine removal of images stops.
 pub const IMAGE_GC_LOW_PERCENT: u64 = 80;
-/// The agent's own writes stay away from the eviction threshold by the disk's size divided by this number.
-const MARGIN_DIVISOR: u64 = 32;
-const MAX_MARGIN_BYTES: u64 = 256 << 20;
 
 /// Without this lock, two requests would each erase a volume for the same shortage.
 static ERASURE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// A default copy, or the data of a deleted volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErasableData {
+    pub path: PathBuf,
+    pub usage: DiskUsage,
+    pub is_default_copy: bool,
+}
 
 /// The data that a node can give up. Each method considers only the file system of the path `disk`.
 #[async_trait::async_trait]
@@ -23,14 +30,9 @@ pub trait ReclaimableStorage: Send + Sync {
     /// Counts a shared layer once for each image. Returns `None` while it is unknown which images are in use.
     async fn measure_unused_images(&self, disk: &Path) -> Option<u64>;
     async fn remove_unused_images(&self, disk: &Path, is_space_needed: &(dyn Fn() -> bool + Sync));
-    /// Returns the size of each deleted volume, oldest first.
-    async fn measure_deleted_volumes(&self, disk: &Path) -> Vec<DiskUsage>;
-    async fn erase_oldest_deleted_volume(&self, disk: &Path);
-}
-
-/// Returns how much of a disk the agent's own writes leave free.
-pub(crate) fn reserved_bytes(eviction_threshold: u64, capacity: u64) -> u64 {
-    eviction_threshold.saturating_add((capacity / MARGIN_DIVISOR).min(MAX_MARGIN_BYTES))
+    /// Returns the default copies, and then the deleted volumes with the oldest first.
+    async fn list_erasable_data(&self, disk: &Path) -> Vec<ErasableData>;
+    async fn erase_data(&self, data: ErasableData);
 }
 
 /// Returns an upper limit for what [`reclaim_space`] can free. Measuring deleted volumes reads all their directories,
@@ -44,10 +46,10 @@ pub(crate) async fn measure_reclaimable_bytes(
     if image_bytes >= enough_bytes {
         return image_bytes;
     }
-    image_bytes + storage.measure_deleted_volumes(disk).await.iter().map(|usage| usage.bytes).sum::<u64>()
+    image_bytes + storage.list_erasable_data(disk).await.iter().map(|data| data.usage.bytes).sum::<u64>()
 }
 
-/// Frees space until `measure_shortage` returns zero. Deleted volumes are erased only if that ends the shortage.
+/// Frees space until `measure_shortage` returns zero. Data is erased only if that ends the shortage.
 pub async fn reclaim_space(
     storage: &dyn ReclaimableStorage,
     disk: &Path,
@@ -62,22 +64,31 @@ pub async fn reclaim_space(
         return;
     }
     let _erasure = ERASURE_LOCK.lock().await;
-    let volumes = storage.measure_deleted_volumes(disk).await;
-    // The number is fixed in advance, because Btrfs and XFS report freed space only later.
-    for _ in 0..count_volumes_to_erase(&volumes, measure_shortage()) {
+    // The selection is fixed in advance, because Btrfs and XFS report freed space only later.
+    for data in select_needed_data(storage.list_erasable_data(disk).await, measure_shortage()) {
         if is_space_needed() {
-            storage.erase_oldest_deleted_volume(disk).await;
+            storage.erase_data(data).await;
         }
     }
 }
 
-fn count_volumes_to_erase(volumes: &[DiskUsage], shortage: DiskUsage) -> usize {
-    let mut freed = DiskUsage::default();
-    let last_index = volumes.iter().position(|usage| {
-        freed += *usage;
-        freed.bytes >= shortage.bytes && freed.inodes >= shortage.inodes
-    });
-    last_index.map_or(0, |index| index + 1)
+/// Returns the data that ends a shortage, or nothing if all of it is too small. Later entries are spared first, and no
+/// entry is selected if the other selected entries suffice.
+pub fn select_needed_data(mut data: Vec<ErasableData>, shortage: DiskUsage) -> Vec<ErasableData> {
+    let is_enough = |usage| usage_beyond(shortage, usage) == DiskUsage::default();
+    let mut selected = DiskUsage::default();
+    data.iter().for_each(|entry| selected += entry.usage);
+    if !is_enough(selected) {
+        return Vec::new();
+    }
+    for index in (0..data.len()).rev() {
+        let others = usage_beyond(selected, data[index].usage);
+        if is_enough(others) {
+            data.remove(index);
+            selected = others;
+        }
+    }
+    data
 }
 
 #[cfg(test)]
@@ -85,6 +96,26 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+
+    fn deleted_volume(bytes: u64) -> ErasableData {
+        ErasableData { path: PathBuf::new(), usage: crate::one_file(bytes), is_default_copy: false }
+    }
+
+    #[test]
+    fn oldest_data_is_selected_unless_the_other_selected_data_suffices() {
+        for (sizes, bytes, expected) in [
+            (&[1, 700][..], 15, &[700][..]),
+            (&[20, 700], 15, &[20]),
+            (&[1, 10, 2, 10, 700], 20, &[10, 10]),
+            (&[1, 10], 15, &[]),
+        ] {
+            let selected = select_needed_data(
+                sizes.iter().copied().map(deleted_volume).collect(),
+                DiskUsage { bytes, inodes: 0 },
+            );
+            assert_eq!(Vec::from_iter(selected.iter().map(|data| data.usage.bytes)), expected);
+        }
+    }
 
     /// Has two images and three deleted volumes, each with ten bytes and one inode.
     #[derive(Default)]
@@ -110,11 +141,11 @@ mod tests {
             }
         }
 
-        async fn measure_deleted_volumes(&self, _: &Path) -> Vec<DiskUsage> {
-            (*self.erased_volumes.lock()..3).map(|_| DiskUsage { bytes: 10, inodes: 1 }).collect()
+        async fn list_erasable_data(&self, _: &Path) -> Vec<ErasableData> {
+            (*self.erased_volumes.lock()..3).map(|_| deleted_volume(10)).collect()
         }
 
-        async fn erase_oldest_deleted_volume(&self, _: &Path) {
+        async fn erase_data(&self, _: ErasableData) {
             tokio::task::yield_now().await;
             *self.erased_volumes.lock() += 1;
         }

@@ -4,22 +4,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use sys::DiskUsage;
-use tokio::runtime::Handle;
 
-use crate::policy::{ReclaimableStorage, measure_reclaimable_bytes, reclaim_space, reserved_bytes};
+use crate::free_space::FreeSpace;
+use crate::policy::{ReclaimableStorage, measure_reclaimable_bytes, reclaim_space};
+use crate::registration::registered_storage;
 
-/// All parts of the process share the disks, and some of them outlive the kubelet. Without a kubelet, nothing is freed.
-static REGISTERED_STORAGE: Mutex<Option<(Arc<dyn ReclaimableStorage>, Handle)>> = Mutex::new(None);
-
-/// How many bytes are about to be written.
+/// How many bytes and files are about to be written.
 #[derive(Clone, Copy, Debug)]
 pub enum SpaceNeed {
-    /// The work cannot succeed with less, so deleted volumes may be erased for it.
-    Known(u64),
+    /// The work cannot succeed with less, so default copies and deleted volumes may be erased for it.
+    Known(DiskUsage),
     /// Only unused images are removed, because they can be pulled again.
-    Estimated(u64),
+    Estimated(DiskUsage),
+    /// Nothing is removed, and the disk must not run short.
+    Optional(DiskUsage),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +29,12 @@ pub enum DiskSpaceError {
         path.display(), needed_bytes.div_ceil(1 << 20), max_free_bytes >> 20, reserved_bytes >> 20
     )]
     Full { path: PathBuf, needed_bytes: u64, max_free_bytes: u64, reserved_bytes: u64 },
+    #[error(
+        "the disk of {} has too few inodes: {needed} are needed for new files, and {available} may be used. Delete \
+         files, or images that `kube-config image ls` lists",
+        path.display()
+    )]
+    FewInodes { path: PathBuf, needed: u64, available: u64 },
     #[error("cannot measure the free space of {}", path.display())]
     Measure { path: PathBuf, source: io::Error },
 }
@@ -41,52 +46,6 @@ impl DiskSpaceError {
     }
 }
 
-/// Ends the registration when it is dropped.
-pub struct StorageRegistration(Arc<dyn ReclaimableStorage>);
-
-impl Drop for StorageRegistration {
-    fn drop(&mut self) {
-        REGISTERED_STORAGE.lock().take_if(|(storage, _)| Arc::ptr_eq(storage, &self.0));
-    }
-}
-
-/// Lets [`make_room`] free space in `storage`, whose methods then run on the current async runtime.
-pub fn register_storage(storage: Arc<dyn ReclaimableStorage>) -> StorageRegistration {
-    *REGISTERED_STORAGE.lock() = Some((storage.clone(), Handle::current()));
-    StorageRegistration(storage)
-}
-
-/// Work that deletes data is spawned on the returned runtime. Callers can be threads with the lowest priority, which
-/// must not hold locks for which an eviction waits.
-pub(crate) fn registered_storage() -> Option<(Arc<dyn ReclaimableStorage>, Handle)> {
-    REGISTERED_STORAGE.lock().clone()
-}
-
-struct FreeSpace {
-    free_bytes: u64,
-    reserved_bytes: u64,
-}
-
-impl FreeSpace {
-    fn read(path: &Path) -> io::Result<Self> {
-        let disk = rustix::fs::statvfs(path)?;
-        let capacity = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let threshold =
-            registered_storage().map_or(0, |(storage, _)| storage.eviction_threshold(path, capacity));
-        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-        Ok(Self { free_bytes, reserved_bytes: reserved_bytes(threshold, capacity) })
-    }
-
-    fn shortage(&self, needed_bytes: u64) -> u64 {
-        needed_bytes.saturating_add(self.reserved_bytes).saturating_sub(self.free_bytes)
-    }
-}
-
-/// Returns how much may be written to the disk of `path` without freeing anything.
-pub fn measure_spare_bytes(path: &Path) -> io::Result<u64> {
-    FreeSpace::read(path).map(|space| space.free_bytes.saturating_sub(space.reserved_bytes))
-}
-
 /// Returns an upper limit for the room that [`make_room`] can make. It blocks, and deletes nothing.
 pub fn measure_obtainable_bytes(path: &Path) -> io::Result<u64> {
     let (space, disk) = (FreeSpace::read(path)?, path.to_owned());
@@ -94,14 +53,14 @@ pub fn measure_obtainable_bytes(path: &Path) -> io::Result<u64> {
         let measurement = async move { measure_reclaimable_bytes(&*storage, &disk, u64::MAX).await };
         runtime.block_on(runtime.spawn(measurement)).ok()
     });
-    Ok((space.free_bytes + reclaimable_bytes.unwrap_or(0)).saturating_sub(space.reserved_bytes))
+    Ok((space.free.bytes + reclaimable_bytes.unwrap_or(0)).saturating_sub(space.reserved.bytes))
 }
 
 /// Frees space until the data fits on the disk of `path` without an eviction of pods. The path must exist, and must
 /// not be in a volume with a size limit. The room is not set aside, so long transfers ask again while they write.
 pub async fn make_room(path: &Path, need: SpaceNeed) -> Result<(), DiskSpaceError> {
     match (check_room(path, need, 0), registered_storage()) {
-        (Err(DiskSpaceError::Full { .. }), Some((storage, runtime))) => {
+        (Err(DiskSpaceError::Full { .. } | DiskSpaceError::FewInodes { .. }), Some((storage, runtime))) => {
             let kept_bytes = runtime.spawn(free_space(storage, path.to_owned(), need)).await;
             check_room(path, need, kept_bytes.unwrap_or(0))
         }
@@ -118,29 +77,48 @@ pub fn make_room_blocking(path: &Path, need: SpaceNeed) -> Result<(), DiskSpaceE
 }
 
 fn check_room(path: &Path, need: SpaceNeed, reclaimable_bytes: u64) -> Result<(), DiskSpaceError> {
-    let (SpaceNeed::Known(needed_bytes) | SpaceNeed::Estimated(needed_bytes)) = need;
-    match FreeSpace::read(path) {
-        Ok(space) if space.shortage(needed_bytes) == 0 => Ok(()),
-        Ok(FreeSpace { free_bytes, reserved_bytes }) => {
-            let max_free_bytes = free_bytes + reclaimable_bytes;
-            Err(DiskSpaceError::Full { path: path.to_owned(), needed_bytes, max_free_bytes, reserved_bytes })
+    let path = path.to_owned();
+    let space =
+        FreeSpace::read(&path).map_err(|source| DiskSpaceError::Measure { path: path.clone(), source })?;
+    let (needed, kept) = match need {
+        SpaceNeed::Known(needed) | SpaceNeed::Estimated(needed) => (needed, space.reserved),
+        SpaceNeed::Optional(needed) => (needed, space.low),
+    };
+    match space.shortage(needed, kept) {
+        DiskUsage { bytes: 0, inodes: 0 } => Ok(()),
+        DiskUsage { inodes: 0, .. } => {
+            let max_free_bytes = space.free.bytes + reclaimable_bytes;
+            Err(DiskSpaceError::Full {
+                path,
+                needed_bytes: needed.bytes,
+                max_free_bytes,
+                reserved_bytes: kept.bytes,
+            })
         }
-        Err(source) => Err(DiskSpaceError::Measure { path: path.to_owned(), source }),
+        _ => {
+            let available = space.free.inodes.saturating_sub(kept.inodes);
+            Err(DiskSpaceError::FewInodes { path, needed: needed.inodes, available })
+        }
     }
 }
 
 /// Returns the size of the data that stays because it is too small to make the room.
 async fn free_space(storage: Arc<dyn ReclaimableStorage>, disk: PathBuf, need: SpaceNeed) -> u64 {
     // Nothing is deleted for a disk that cannot be measured.
-    let shortage = |bytes| FreeSpace::read(&disk).map_or(0, |space| space.shortage(bytes));
+    let shortage = |needed| {
+        FreeSpace::read(&disk).map(|space| space.shortage(needed, space.reserved)).unwrap_or_default()
+    };
     match need {
-        SpaceNeed::Estimated(bytes) => storage.remove_unused_images(&disk, &|| shortage(bytes) > 0).await,
-        SpaceNeed::Known(bytes) => {
-            let reclaimable_bytes = measure_reclaimable_bytes(&*storage, &disk, shortage(bytes)).await;
-            if reclaimable_bytes < shortage(bytes) {
+        SpaceNeed::Optional(_) => {}
+        SpaceNeed::Estimated(needed) => {
+            storage.remove_unused_images(&disk, &|| shortage(needed) != DiskUsage::default()).await
+        }
+        SpaceNeed::Known(needed) => {
+            let reclaimable_bytes = measure_reclaimable_bytes(&*storage, &disk, shortage(needed).bytes).await;
+            if reclaimable_bytes < shortage(needed).bytes {
                 return reclaimable_bytes;
             }
-            reclaim_space(&*storage, &disk, &|| DiskUsage { bytes: shortage(bytes), inodes: 0 }).await;
+            reclaim_space(&*storage, &disk, &|| shortage(needed)).await;
         }
     }
     0

@@ -1,8 +1,8 @@
 //! Keeps the node usable when memory, disk space, inodes or process IDs run out.
 //!
 //! [`EvictionManager`] reads the signals and passes them to the `pressure_tracker`, which decides on the node's
-//! pressure conditions and on the resource to reclaim. If it is the disk, logs, ended containers, unused images and
-//! deleted volumes are removed first. If that is not enough, one pod is evicted, and the signals are read again.
+//! pressure conditions and on the resource to reclaim. If it is the disk, logs, ended containers, unused images, default
+//! copies and deleted volumes are removed first. If that is not enough, one pod is evicted, and the signals are read again.
 //! Where swap is compressed memory, `compression` runs before each decision about memory.
 //! Deleting files from an SD card takes long, so the disk has a manager of its own.
 
@@ -96,8 +96,8 @@ struct EvictionManager {
     tracker: PressureTracker,
     compression: Arc<Mutex<CompressionManager>>,
     start: Instant,
-    /// Whether the last signals exceeded a threshold.
-    is_reclaiming: bool,
+    /// Since when the signals have exceeded a threshold.
+    reclaiming_since: Option<Instant>,
     running_eviction: Option<RunningEviction>,
     /// The UIDs of the pods that were evicted and have not ended yet.
     evicted_pods: HashSet<String>,
@@ -124,7 +124,7 @@ impl EvictionManager {
             group,
             read_signals,
             start: Instant::now(),
-            is_reclaiming: false,
+            reclaiming_since: None,
             running_eviction: None,
             evicted_pods: HashSet::new(),
             has_reported_other_files: false,
@@ -175,7 +175,8 @@ impl EvictionManager {
         }
         // Until the pods are known, all ended containers and images seem to be unused.
         let exceeded = exceeded.filter(|_| self.node.has_listed_pods());
-        let was_reclaiming = std::mem::replace(&mut self.is_reclaiming, exceeded.is_some());
+        let was_reclaiming = self.reclaiming_since.is_some();
+        self.reclaiming_since = exceeded.map(|_| self.reclaiming_since.unwrap_or_else(Instant::now));
         let Some(exceeded) = exceeded else {
             return if verdict == MemoryVerdict::DeferEviction {
                 Duration::ZERO
@@ -193,7 +194,13 @@ impl EvictionManager {
             self.node.record_node_event(true, "EvictionThresholdMet".into(), message);
         }
         let is_disk = self.group == ResourceGroup::Disk;
-        if (is_disk && self.collect_garbage(&exceeded).await) || self.evict_pod(&exceeded).await {
+        let (volumes, disk) = (self.node.local_volumes.clone(), self.find_disk(&exceeded));
+        let age = self.reclaiming_since.map(|time| time.elapsed()).unwrap_or_default();
+        if is_disk && sys::run_blocking(move || volumes.should_defer_reclaim(&disk, age)).await {
+            self.collect_garbage(&exceeded).await;
+            return MAX_POLL_INTERVAL;
+        }
+        if (is_disk && self.make_room(&exceeded).await) || self.evict_pod(&exceeded).await {
             return MIN_POLL_INTERVAL;
         }
         if is_disk { DISK_RETRY_INTERVAL } else { RETRY_INTERVAL }
@@ -247,8 +254,17 @@ impl EvictionManager {
         self.running_eviction.take_if(|eviction| Instant::now() >= eviction.deadline);
     }
 
-    /// Removes logs, ended containers, unused images and deleted volumes. Returns whether that was enough.
-    async fn collect_garbage(&self, exceeded: &ExceededThreshold) -> bool {
+    fn find_disk(&self, exceeded: &ExceededThreshold) -> std::path::PathBuf {
+        match exceeded.threshold.signal {
+            EvictionSignal::ImagefsAvailable | EvictionSignal::ImagefsInodesFree => {
+                self.node.config.layers_dir()
+            }
+            _ => self.node.config.state_dir.clone(),
+        }
+    }
+
+    /// Removes logs, ended containers and unused images.
+    async fn collect_garbage(&self, exceeded: &ExceededThreshold) {
         let read_signals = || (self.read_signals)(ResourceGroup::Disk);
         // Images are also removed for a soft threshold in its grace period, because it would keep the condition
         // true for that long.
@@ -260,19 +276,19 @@ impl EvictionManager {
             })
         };
         remove_dead_containers(&self.node).await;
-        let disk = match exceeded.threshold.signal {
-            EvictionSignal::ImagefsAvailable | EvictionSignal::ImagefsInodesFree => {
-                self.node.config.layers_dir()
-            }
-            _ => self.node.config.state_dir.clone(),
-        };
+        self.node.remove_unused_images(&self.find_disk(exceeded), &is_space_needed).await;
+    }
+
+    /// Removes garbage, and then default copies and deleted volumes. Returns whether that was enough.
+    async fn make_room(&self, exceeded: &ExceededThreshold) -> bool {
+        self.collect_garbage(exceeded).await;
+        let read_signals = || (self.read_signals)(ResourceGroup::Disk);
         let measure_shortage =
             || match (exceeded.threshold.signal.resource(), exceeded.shortage(&read_signals())) {
                 (StarvedResource::Inodes, inodes) => DiskUsage { bytes: 0, inodes },
                 (_, bytes) => DiskUsage { bytes, inodes: 0 },
             };
-        self.node.remove_unused_images(&disk, &is_space_needed).await;
-        disk_space::reclaim_space(&*self.node, &disk, &measure_shortage).await;
+        disk_space::reclaim_space(&*self.node, &self.find_disk(exceeded), &measure_shortage).await;
         exceeded.is_resolved(&read_signals())
     }
 

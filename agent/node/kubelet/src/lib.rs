@@ -335,6 +335,11 @@ impl Kubelet {
         self.node.local_volumes.clone()
     }
 
+    /// Without the service, a full disk loses neither default copies nor deleted volumes.
+    pub fn use_copy_service(&self, service: &Arc<local_volumes::VolumeCopyService>) {
+        *self.node.copy_service.lock() = Arc::downgrade(service);
+    }
+
     /// Reads the CPU time and memory of the pods, as `/metrics/resource` reports them.
     pub async fn read_pod_usage(&self) -> BTreeMap<WorkloadName, PodCgroupUsage> {
         metrics::workload_usage::read_pod_usage(&self.node).await
@@ -429,7 +434,7 @@ impl Kubelet {
             node_status_updater.run(shutdown.clone()),
             heartbeat,
             eviction::image_gc::run_image_gc(self.node.clone(), shutdown.clone()),
-            shutdown.run_until_cancelled(eviction::reclaimable_storage::watch_volume_disks(&self.node)),
+            shutdown.run_until_cancelled(eviction::ephemeral_storage::evict_stopped_writers(&self.node)),
             eviction::run_eviction_managers(
                 &self.node,
                 &self.node.config.eviction,

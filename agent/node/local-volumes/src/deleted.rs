@@ -3,11 +3,13 @@
 use std::cmp::Reverse;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use api_client::{ApiClient, ResourceApi};
-use disk_space::SpaceNeed;
+use disk_space::{ErasableData, SpaceNeed, one_file};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use sys::{DiskUsage, format_error_chain};
+use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
+use sys::format_error_chain;
 use volume_rules::{
     DeletedVolumeSpec, LocalVolume, Retention, StoredVolume, StoredVolumeKind, VolumeStorage,
 };
@@ -17,6 +19,9 @@ use crate::inventory::list_volume_entries;
 use crate::retention_file::{ERASING_EXTENSION, RetentionFile, is_being_erased};
 use crate::storage::{REPLACED_DIR, rename_durably};
 use crate::volumes::LocalVolumes;
+
+/// How long an early erasure is listed as a problem. The history keeps it.
+const ERASURE_NOTICE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 fn retention_of(stored: &StoredVolume) -> Retention {
     stored.deletion().map(|deletion| deletion.retention).unwrap_or_default()
@@ -71,8 +76,10 @@ impl LocalVolumes {
         match retain() {
             // Even a rename can need a block. If nothing else frees that block, the volume has to make the room itself.
             Err(error) if is_disk_full(&error) => {
-                let room =
-                    disk_space::make_room_blocking(path.parent().unwrap_or(&path), SpaceNeed::Known(1));
+                let room = disk_space::make_room_blocking(
+                    path.parent().unwrap_or(&path),
+                    SpaceNeed::Known(one_file(1)),
+                );
                 match retain() {
                     Err(error) if is_disk_full(&error) && room.is_err() => {
                         tracing::warn!(
@@ -81,6 +88,7 @@ impl LocalVolumes {
                             "erasing volume on full disk"
                         );
                         self.directories.delete_volume(&volume.name)?;
+                        self.report_early_erasure(&volume.claim, &volume.name, "data");
                     }
                     result => result?,
                 }
@@ -122,13 +130,10 @@ impl LocalVolumes {
         self.deleted.changed.notify_one();
     }
 
-    /// Returns the deleted data on a file system that may be erased to make room, the oldest first.
-    fn list_erasable_data(&self, device: u64) -> Vec<StoredVolume> {
+    /// Returns the deleted data that may be erased to make room, the oldest first.
+    fn list_unheld_data(&self) -> Vec<StoredVolume> {
         let mut data = self.directories.list_deleted_data();
-        data.retain(|stored| {
-            !retention_of(stored).is_held()
-                && stored.path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device)
-        });
+        data.retain(|stored| !retention_of(stored).is_held());
         data.sort_by_key(|stored| {
             Reverse(
                 stored.deletion().map(|deletion| (deletion.retention.counted_hours, deletion.age_seconds)),
@@ -137,19 +142,56 @@ impl LocalVolumes {
         data
     }
 
-    /// Returns what each call of [`Self::erase_oldest_deleted_volume`] would free. `device` is an `st_dev`.
-    pub fn measure_deleted_volumes(&self, device: u64) -> Vec<DiskUsage> {
+    /// `device` is an `st_dev`.
+    pub(crate) fn measure_deleted_volumes(&self, device: u64) -> Vec<ErasableData> {
         let mut sizes = self.deleted.sizes.lock();
         sizes.retain(|path, _| path.exists());
-        let measure = |stored: StoredVolume| {
-            *sizes.entry(stored.path.clone()).or_insert_with(|| sys::measure_disk_usage(&[stored.path]))
+        let paths = self.list_unheld_data().into_iter().map(|stored| stored.path);
+        let paths =
+            paths.filter(|path| path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device));
+        let measure = |path: std::path::PathBuf| {
+            let usage = *sizes.entry(path.clone()).or_insert_with(|| sys::measure_disk_usage(&[&path]));
+            ErasableData { path, usage, is_default_copy: false }
         };
-        self.list_erasable_data(device).into_iter().map(measure).collect()
+        paths.map(measure).collect()
     }
 
-    /// Returns after the space is free, or `false` if the file system has nothing to erase.
-    pub fn erase_oldest_deleted_volume(&self, device: u64) -> Result<bool, LocalVolumeError> {
-        self.erase_data("space is needed", || self.list_erasable_data(device).into_iter().next())
+    /// Returns after the space is free. Does nothing if the data is gone or held.
+    pub(crate) fn erase_for_space(&self, path: &Path) -> Result<(), LocalVolumeError> {
+        let mut selected = None;
+        self.erase_data("space is needed", || {
+            selected = self.list_unheld_data().into_iter().find(|stored| stored.path == path);
+            selected.clone()
+        })?;
+        if let Some(stored) = selected {
+            let kind = if stored.is_original_directory() { "data" } else { "copy" };
+            self.report_early_erasure(stored.claim().unwrap_or(&stored.volume), &stored.id(), kind);
+        }
+        Ok(())
+    }
+
+    /// `id` tells two erasures of one claim apart.
+    fn report_early_erasure(&self, claim: &str, id: &str, kind: &str) {
+        let (node, (namespace, name)) = (self.node_name(), claim.split_once('/').unwrap_or(("", claim)));
+        let remedy = Remedy::new()
+            .inspect("See whether another node still has the data", "kube-config volume ls")
+            .advise(format!("Free some space on {node}, so that other deleted volumes stay"));
+        let fault = ObjectFault::new(ProblemKind::VolumeErased, "PersistentVolumeClaim", namespace, name)
+            .with_explanation(format!(
+                "{node} has erased its {kind} of the deleted volume {claim} before the end of the seven days, because \
+                 its disk was full."
+            ))
+            .with_remedy(remedy)
+            .with_detail(id)
+            .with_update_impact(UpdateImpact::Harmless)
+            .expiring_if(true);
+        self.deleted.early_erasures.lock().push((Instant::now(), fault));
+    }
+
+    pub(crate) fn list_early_erasures(&self) -> Vec<ObjectFault> {
+        let mut erasures = self.deleted.early_erasures.lock();
+        erasures.retain(|(time, _)| time.elapsed() < scale_problem_delay(ERASURE_NOTICE_TIME));
+        erasures.iter().map(|(_, fault)| fault.clone()).collect()
     }
 
     /// Returns `false` if `select` finds nothing. No hold can begin between the selection and the erasure.

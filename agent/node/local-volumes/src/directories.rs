@@ -220,10 +220,18 @@ impl VolumeDirectories {
 
     /// Returns the directories of the pods that have a link to a volume. Each has the UID of its pod as its name.
     pub fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
-        let leads_to_volume = move |link: PathBuf| fs::read_link(link).is_ok_and(|target| target == path);
+        let pods = self.list_pods_with_volumes();
+        pods.filter_map(move |(pod, volumes)| volumes.iter().any(|volume| volume == path).then_some(pod))
+    }
+
+    /// Returns the directory of each pod, with the targets of its links.
+    pub(crate) fn list_pods_with_volumes(&self) -> impl Iterator<Item = (PathBuf, Vec<PathBuf>)> {
         let pods = list_directory(&self.state_dir.join("pods")).into_iter();
         let pods = pods.filter(|pod| !self.ended_pods.lock().contains(pod));
-        pods.filter(move |pod| list_directory(&pod.join("claims")).into_iter().any(leads_to_volume))
+        pods.map(|pod| {
+            let links = list_directory(&pod.join("claims")).into_iter();
+            (pod, links.filter_map(|link| fs::read_link(link).ok()).collect())
+        })
     }
 
     /// Returns the mount point of the file system of a path, unless the records are below it too.

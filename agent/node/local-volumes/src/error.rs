@@ -29,6 +29,20 @@ pub enum LocalVolumeError {
     SymbolicLink(PathBuf),
     #[error("the volume is being moved to another node")]
     Moving,
+    #[error("the volume exceeds its claim, and was filling its disk: see `kube-config info`")]
+    ExceedsClaim,
+    #[error(
+        "the volume is too large for a default copy, which may use a third of the other disk: make backups, name a \
+         node with a larger disk in the claim's annotation bramble.io/copy-node, or set bramble.io/copy-interval"
+    )]
+    TooLargeForDefaultCopy,
+    #[error("a default copy uses only half of the spare space")]
+    NoSpareSpace(#[source] disk_space::DiskSpaceError),
+    #[error(transparent)]
+    DiskSpace(#[from] disk_space::DiskSpaceError),
+    /// The error of several volumes that are copied together.
+    #[error(transparent)]
+    Shared(#[from] std::sync::Arc<Self>),
     #[error("the volume is getting files from a backup")]
     BeingRestored,
     #[error(

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
+use machine_monitor::ObjectFault;
 use parking_lot::Mutex;
 use volume_copy::{PrebuiltDirectory, WatchedCopy};
 use volume_rules::{LocalVolume, SnapshotCounter, TransferStep};
@@ -36,6 +38,8 @@ pub(crate) struct DeletedVolumeGuards {
     /// Deleted data does not change, so it is measured once.
     pub sizes: Mutex<HashMap<PathBuf, sys::DiskUsage>>,
     pub changed: tokio::sync::Notify,
+    /// The problems about data that was erased before its time, each with the time of the erasure.
+    pub early_erasures: Mutex<Vec<(Instant, ObjectFault)>>,
 }
 
 /// What the step `Copy` leaves for the step `Stop`. Without it, that step only takes longer.

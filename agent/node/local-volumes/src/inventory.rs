@@ -92,19 +92,21 @@ impl VolumeDirectories {
         DataOrigin { claim, ..DataOrigin::default() }
     }
 
+    /// Returns the name of each volume that has a copy on this node, with the path of the copy.
+    pub(crate) fn list_copies(&self) -> impl Iterator<Item = (String, PathBuf)> + use<> {
+        let parents = self.list_parent_directories().into_iter();
+        // A restored directory has a user's files, which must not be read as a copy.
+        parents
+            .flat_map(|parent| list_volume_entries(&parent.join(COPIES_DIR)))
+            .filter(|(_, path)| path.extension().is_none())
+    }
+
     pub fn list_stored_volumes(&self) -> Vec<StoredVolume> {
-        let mut stored_volumes = Vec::new();
-        for parent in self.list_parent_directories() {
-            // A restored directory has a user's files, which must not be read as a copy.
-            let copies =
-                list_volume_entries(&parent.join(COPIES_DIR)).filter(|(_, path)| path.extension().is_none());
-            stored_volumes
-                .extend(list_volume_entries(&parent).map(|(name, path)| self.describe_directory(name, path)));
-            stored_volumes
-                .extend(copies.map(|(volume, path)| StoredVolume { volume, ..describe_copy(path) }));
-        }
-        stored_volumes.extend(self.list_replaced_data());
-        stored_volumes
+        let directories =
+            self.list_parent_directories().into_iter().flat_map(|parent| list_volume_entries(&parent));
+        let directories = directories.map(|(name, path)| self.describe_directory(name, path));
+        let copies = self.list_copies().map(|(volume, path)| StoredVolume { volume, ..describe_copy(path) });
+        directories.chain(copies).chain(self.list_replaced_data()).collect()
     }
 
     /// Adds the records whose directory is not in `stored_volumes`.

@@ -1,4 +1,4 @@
-//! Pauses the pods of a volume with the cgroup freezer.
+//! Pauses the pods of volumes with the cgroup freezer.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,6 +29,7 @@ impl PodFreezer {
         let mut uids: Vec<String> =
             pod_directories.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect();
         uids.sort();
+        uids.dedup();
         let paths = uids
             .iter()
             .flat_map(|uid| self.cgroup_parents.iter().map(move |parent| format!("{parent}/pod{uid}")));
@@ -84,14 +85,16 @@ impl PodFreezer {
 pub(crate) struct PodsOfVolume<'a> {
     pub freezer: &'a PodFreezer,
     pub directories: &'a VolumeDirectories,
-    pub path: &'a Path,
+    pub paths: Vec<&'a Path>,
 }
 
 impl VolumeWriters for PodsOfVolume<'_> {
     fn run_paused(&self, deadline: Instant, capture: &mut dyn FnMut()) -> io::Result<bool> {
         // With the low priority of a copy, other busy pods would prolong the pause.
         let _priority = sys::NormalPriority::acquire();
-        let find_cgroups = || self.freezer.find_cgroups(self.directories.pods_using(self.path));
+        let find_cgroups = || {
+            self.freezer.find_cgroups(self.paths.iter().flat_map(|path| self.directories.pods_using(path)))
+        };
         let cgroups = find_cgroups()?;
         let ((frozen_sender, frozen), (captured_sender, captured)) = (mpsc::channel(), mpsc::channel());
         // Another thread thaws the pods, because `capture` can wait for a slow card for many seconds.

@@ -1,11 +1,14 @@
-//! Follows the PersistentVolumes: copies those of this node at their intervals, and changes their size limits.
+//! Follows the PersistentVolumes, and runs a task for each volume and each copy on this node.
 
 mod backups;
 mod connections;
 mod copy_faults;
 mod copy_pacing;
+mod copy_space;
 mod deleted_volumes;
+mod full_disks;
 mod host_backups;
+mod regular_copies;
 mod reports;
 mod restored_cluster;
 pub(crate) mod restores;
@@ -13,30 +16,29 @@ mod running_tasks;
 mod transfer_steps;
 mod verification;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use api_client::watch::{ListWatch, ObjectEvent};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use axum::Router;
 use axum::routing::{delete, get, post};
+use disk_space::FreeSpace;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use machine_monitor::ObjectFaultRegistry;
 use parking_lot::Mutex;
-use sys::{Backoff, format_error_chain};
+use sys::format_error_chain;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
-use volume_copy::CopyError;
 use volume_rules::{LocalVolume, is_reclaimed};
 
 pub use self::backups::BackedUpVolume;
-use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
-use self::copy_faults::CopyFault;
-use self::copy_pacing::{CopyDemands, CopyPacer, may_postpone_copy};
+use self::copy_pacing::CopyBudget;
+use self::regular_copies::RegularCopy;
 use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::inventory::list_volume_entries;
@@ -48,13 +50,6 @@ use crate::volumes::LocalVolumes;
 
 /// Copies run in parallel, so that one long copy does not delay all others. Moves do not count towards the limit.
 const MAX_PARALLEL_COPIES: usize = 2;
-/// The first copy also waits this long, so that the first pod has time to create the directory.
-const FIRST_RETRY_DELAY: Duration = Duration::from_secs(3);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Fewer failures in a row are normal while a node restarts.
-const REPORTED_FAILURE_COUNT: u32 = 3;
-/// The owner is told if a copy is postponed by more than this time.
-const REPORTED_POSTPONEMENT: Duration = Duration::from_secs(60);
 
 pub struct VolumeCopyService {
     volumes: LocalVolumes,
@@ -62,14 +57,22 @@ pub struct VolumeCopyService {
     peers: Box<dyn VolumePeers>,
     freezer: PodFreezer,
     copy_permits: Semaphore,
-    copy_demands: CopyDemands,
+    /// The first copies of large volumes must not keep the requested copies waiting.
+    default_copy_permits: Semaphore,
+    requested_budget: CopyBudget,
+    default_budget: CopyBudget,
+    /// By the name of the volume. The task of the volume owns the value.
+    regular_copies: Mutex<HashMap<String, Weak<RegularCopy>>>,
+    /// The sender and the receiver of each default copy in the cluster, by the name of the volume.
+    default_copy_routes: Mutex<HashMap<String, (String, String)>>,
+    short_disks: watch::Sender<BTreeMap<PathBuf, FreeSpace>>,
     /// When each copy on this node was last found to be current. An unchanged copy is not written to.
     confirmed_copies: Mutex<HashMap<String, Instant>>,
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
     running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
     faults: ObjectFaultRegistry,
-    /// Changes when a verification has found damage in a copy on this node.
+    /// Changes when a copy on this node was found damaged, or was deleted to make room.
     found_damage: watch::Sender<()>,
     /// The claims of the cluster that have begun with an empty volume, by the name of that volume.
     new_claims: watch::Sender<HashMap<String, PersistentVolumeClaim>>,
@@ -113,7 +116,12 @@ impl VolumeCopyService {
             peers,
             freezer: PodFreezer::new(pod_cgroup_parents),
             copy_permits: Semaphore::new(MAX_PARALLEL_COPIES),
-            copy_demands: CopyDemands::default(),
+            default_copy_permits: Semaphore::new(MAX_PARALLEL_COPIES),
+            requested_budget: CopyBudget::for_requested_copies(),
+            default_budget: CopyBudget::for_default_copies(),
+            regular_copies: Mutex::default(),
+            default_copy_routes: Mutex::default(),
+            short_disks: watch::Sender::default(),
             confirmed_copies: Mutex::default(),
             copy_problems: Mutex::default(),
             running_tasks: Mutex::default(),
@@ -149,8 +157,12 @@ impl VolumeCopyService {
         })
         .await;
         let (recorder, write_events) = EventRecorder::new(self.client.clone());
+        let volumes = self.volumes.clone();
+        let _erasures = self.faults.add_finder(move || volumes.list_early_erasures());
         tokio::join!(
             write_events,
+            self.watch_disks(),
+            self.relieve_disks(),
             self.serve_peers(connections),
             self.report_earlier_data(recorder.clone()),
             self.expire_deleted_volumes(),
@@ -178,6 +190,7 @@ impl VolumeCopyService {
             match watch.next().await {
                 Ok(ObjectEvent::Init) => {
                     unlisted_tasks.extend(tasks.drain());
+                    self.default_copy_routes.lock().clear();
                     unlisted_claims = self.new_claims.borrow().keys().cloned().collect();
                 }
                 Ok(ObjectEvent::InitDone) => {
@@ -190,6 +203,13 @@ impl VolumeCopyService {
                     let name = volume.name.clone();
                     unlisted_claims.remove(&name);
                     self.track_new_claim(&object, &volume);
+                    match volume.copy_node.clone().filter(|_| volume.has_default_copy) {
+                        Some(node) => self
+                            .default_copy_routes
+                            .lock()
+                            .insert(name.clone(), (volume.placement.node.clone(), node)),
+                        None => self.default_copy_routes.lock().remove(&name),
+                    };
                     self.end_abandoned_step(&volume);
                     self.volumes.guards(&name).forget_ended_move(&volume);
                     match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
@@ -251,10 +271,6 @@ impl VolumeCopyService {
         claim: PersistentVolumeClaim,
         recorder: EventRecorder,
     ) {
-        let report = |reason, message: String| {
-            tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
-            recorder.record(ApiEvent::warning("kubelet", &claim, reason, message));
-        };
         let (directories, own_volume) = (self.volumes.directories.clone(), volume.clone());
         if let Err(error) = sys::run_blocking(move || directories.record_claim(&own_volume)).await {
             tracing::warn!(volume = volume.name, %error, "cannot record claim of volume");
@@ -263,90 +279,18 @@ impl VolumeCopyService {
         if let Some(bytes) = volume.size_limit {
             let update_limit = move |_: &Self, _: &LocalVolume, path: &Path| quota::update_limit(path, bytes);
             if let Err(error) = self.run_on_files(&volume, update_limit).await {
-                report("VolumeResizeFailed", format_error_chain(&error));
+                let message = format_error_chain(&error);
+                tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
+                recorder.record(ApiEvent::warning("kubelet", &claim, "VolumeResizeFailed", message));
             }
         }
-        let mut failure_reporter = None;
-        if volume.lacks_copy_node() && volume.allows_regular_copies() {
-            self.report_fault(&mut failure_reporter, &volume, &CopyFault::NoNode);
-            // A change of the volume ends this task.
-            return std::future::pending().await;
-        }
-        let (Some(interval), Some(node), true) =
-            (volume.copy_interval, &volume.copy_node, volume.allows_regular_copies())
-        else {
-            return;
-        };
-        let mut backoff = Backoff::new(FIRST_RETRY_DELAY, interval.min(MAX_RETRY_DELAY));
-        let (mut delay, mut failures) = (FIRST_RETRY_DELAY, 0);
-        let mut purpose = CopyPurpose::FirstUpdate;
-        let (mut pacer, mut postponement_reporter) = (CopyPacer::new(&self.copy_demands), None);
-        loop {
-            tokio::time::sleep(delay).await;
-            let mut overdue_reporter = None;
-            if failures == 0 {
-                self.report_fault(&mut overdue_reporter, &volume, &CopyFault::Overdue);
-            }
-            let _permit = self.copy_permits.acquire().await;
-            let started_at = Instant::now();
-            let Err(error) = self.copy_if_unchanged(&volume, node, purpose).await else {
-                self.copy_problems.lock().remove(&volume.name);
-                failure_reporter = None;
-                backoff.reset();
-                // The first copy may send the whole volume, which says nothing about later copies.
-                let duration =
-                    if purpose == CopyPurpose::Update { started_at.elapsed() } else { Duration::ZERO };
-                (delay, failures, purpose) = (pacer.record_copy(duration, interval), 0, CopyPurpose::Update);
-                let sustainable_interval = pacer.sustainable_interval();
-                let postponement = delay.saturating_sub(interval);
-                let is_postponed = !postponement.is_zero() && may_postpone_copy(&self.client, &volume).await;
-                if !is_postponed {
-                    delay = interval;
-                }
-                if postponement > REPORTED_POSTPONEMENT {
-                    let fault = CopyFault::ShortInterval { sustainable_interval, is_postponed };
-                    self.report_fault(&mut postponement_reporter, &volume, &fault);
-                } else if sustainable_interval.saturating_sub(interval) <= REPORTED_POSTPONEMENT {
-                    postponement_reporter = None;
-                }
-                continue;
-            };
-            self.report_fault(&mut failure_reporter, &volume, &CopyFault::Failed(&error));
-            let message = format!("cannot copy the volume to {node}: {}", format_error_chain(&error));
-            tracing::debug!(volume = volume.name, error = message, "cannot copy volume");
-            let old_message = self.copy_problems.lock().insert(volume.name.clone(), message.clone());
-            (delay, failures) = (backoff.next_delay(), failures + 1);
-            // These attempts may have read the volume. A wait for a lost node does not use the card.
-            if purpose == CopyPurpose::Update
-                && matches!(error, LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Refused(_)))
-                && may_postpone_copy(&self.client, &volume).await
-            {
-                delay = pacer.record_copy(started_at.elapsed(), delay).min(MAX_RETRY_DELAY);
-            }
-            if failures == REPORTED_FAILURE_COUNT
-                || (failures > REPORTED_FAILURE_COUNT && old_message.as_ref() != Some(&message))
-            {
-                report("VolumeCopyFailed", message);
-            }
-        }
-    }
-
-    /// The watch can be behind, for example on a node that was cut off while its volume was recovered elsewhere.
-    async fn copy_if_unchanged(
-        self: &Arc<Self>,
-        volume: &LocalVolume,
-        node: &str,
-        purpose: CopyPurpose,
-    ) -> Result<(), LocalVolumeError> {
-        if self.read_volume(&volume.name).await?.1 != *volume {
-            return Err(LocalVolumeError::NotAssigned);
-        }
-        self.send_volume(volume, node, purpose).await.map(drop)
+        tokio::join!(self.copy_regularly(&volume, claim, recorder), self.watch_growth(&volume));
     }
 
     fn handle_deleted_volume(self: &Arc<Self>, name: String, object: PersistentVolume) {
         self.copy_problems.lock().remove(&name);
         self.confirmed_copies.lock().remove(&name);
+        self.default_copy_routes.lock().remove(&name);
         for slot in [TaskSlot::Transfer(name.clone()), TaskSlot::Verification(name.clone())] {
             self.running_tasks.lock().remove(&slot);
         }

@@ -20,6 +20,12 @@ pub struct DirectoryUsage {
     pub inodes: UsageAmounts,
 }
 
+impl DirectoryUsage {
+    pub(crate) fn used(self) -> sys::DiskUsage {
+        sys::DiskUsage { bytes: self.bytes.used, inodes: self.inodes.used }
+    }
+}
+
 pub(crate) fn measure_directory(path: &Path) -> io::Result<DirectoryUsage> {
     let directory = File::open(path)?;
     let disk = rustix::fs::fstatvfs(&directory)?;

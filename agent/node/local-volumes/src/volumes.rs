@@ -1,6 +1,6 @@
 //! Gives pods the directories of local volumes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use parking_lot::Mutex;
 use sys::DiskUsageCache;
+use tokio::sync::watch;
 use volume_rules::{LocalVolume, VolumeKeeper, VolumePriorUse, VolumeRefusal};
 
 use crate::directories::{VolumeDirectories, parse_volume_name};
@@ -38,6 +39,8 @@ pub struct LocalVolumes {
     guards: Arc<Mutex<HashMap<String, Arc<VolumeGuards>>>>,
     pub(crate) deleted: Arc<DeletedVolumeGuards>,
     usage: DiskUsageCache<PathBuf, Option<DirectoryUsage>>,
+    /// The claims whose pods must not run, because their volume was filling its disk. The keys are the directories.
+    pub(crate) stopped_writers: watch::Sender<BTreeMap<PathBuf, String>>,
 }
 
 impl LocalVolumes {
@@ -57,6 +60,7 @@ impl LocalVolumes {
             guards: Arc::default(),
             deleted: Arc::default(),
             usage: DiskUsageCache::default(),
+            stopped_writers: watch::Sender::default(),
         }
     }
 
@@ -105,7 +109,7 @@ impl LocalVolumes {
         path: &Path,
         prior_use: VolumePriorUse,
     ) -> Result<(), LocalVolumeError> {
-        self.check_not_moving(object)?;
+        self.check_not_stopped(object, path)?;
         let Some(volume) = LocalVolume::parse(object) else {
             return self.directories.prepare_directory(path, prior_use);
         };
@@ -122,7 +126,7 @@ impl LocalVolumes {
 
     /// Records that a pod may write to the directory from now on. If this fails, the caller removes its link.
     pub fn finish_mount(&self, object: &PersistentVolume, path: &Path) -> Result<(), LocalVolumeError> {
-        self.check_not_moving(object)?;
+        self.check_not_stopped(object, path)?;
         let Some(volume) = LocalVolume::parse(object) else { return Ok(()) };
         self.with_keeper(&volume, path, |keeper| keeper.begin_use(volume.placement.epoch))
     }
@@ -140,7 +144,10 @@ impl LocalVolumes {
 
     /// A move marks the volume and then looks for links, and a mount does it in the opposite order. So one of them
     /// notices the other, even if the mount has read the volume before the move began.
-    fn check_not_moving(&self, object: &PersistentVolume) -> Result<(), LocalVolumeError> {
+    fn check_not_stopped(&self, object: &PersistentVolume, path: &Path) -> Result<(), LocalVolumeError> {
+        if self.stopped_writers.borrow().contains_key(path) {
+            return Err(LocalVolumeError::ExceedsClaim);
+        }
         let Some(volume) = LocalVolume::parse(object) else { return Ok(()) };
         let guards = self.guards(&volume.name);
         if guards.is_being_restored.load(Ordering::SeqCst) {

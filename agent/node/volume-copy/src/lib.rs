@@ -37,7 +37,8 @@ pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
 pub use receiver::{PrebuiltDirectory, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
-    CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,
+    CopyStatistics, StartedCopy, VolumeWriters, WatchedCopy, send_copies, send_last_changes,
+    send_watched_copy,
 };
 pub use snapshot::{DirectorySnapshot, convert_to_copy};
 pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier, now_seconds};

@@ -37,6 +37,11 @@ pub struct CopyOrigin {
     /// The size of the directory, for which the receiver makes room. It is zero if the sender has not measured it.
     #[prost(uint64, tag = "8")]
     pub source_bytes: u64,
+    #[prost(uint64, tag = "9")]
+    pub source_inodes: u64,
+    /// An optional copy uses only spare space, and nothing is deleted for it.
+    #[prost(bool, tag = "10")]
+    pub is_optional: bool,
 }
 
 impl CopyOrigin {
@@ -225,11 +230,14 @@ pub(crate) enum SenderRequest {
     /// The reply has the description of the volume with this name.
     #[prost(string, tag = "9")]
     Describe(String),
+    /// `Begin` for an optional copy. A receiver that would ignore [`CopyOrigin::is_optional`] does not know this request.
+    #[prost(message, tag = "10")]
+    BeginOptional(CopyOrigin),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct RequestMessage {
-    #[prost(oneof = "SenderRequest", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "SenderRequest", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     request: Option<SenderRequest>,
     /// Belongs to `Begin`. An older receiver ignores the field.
     #[prost(bool, tag = "15")]
@@ -275,7 +283,9 @@ impl CopyChannel {
     pub fn read_peer_request(&mut self) -> Result<PeerRequest> {
         let RequestMessage { request, verifies_first, base } = self.read_message()?;
         match request {
-            Some(SenderRequest::Begin(origin)) => Ok(PeerRequest::Copy { origin, verifies_first, base }),
+            Some(SenderRequest::Begin(origin) | SenderRequest::BeginOptional(origin)) => {
+                Ok(PeerRequest::Copy { origin, verifies_first, base })
+            }
             Some(SenderRequest::Compare(origin)) => Ok(PeerRequest::Compare(origin)),
             Some(SenderRequest::Describe(volume)) => Ok(PeerRequest::Describe(volume)),
             Some(_) => Err(CopyError::Protocol("data before the name of the volume")),
@@ -330,11 +340,8 @@ impl CopyChannel {
     }
 
     pub(crate) fn queue_begin(&mut self, origin: CopyOrigin, verifies_first: bool, base: Option<Vec<u8>>) {
-        self.queue_message(&RequestMessage {
-            request: Some(SenderRequest::Begin(origin)),
-            verifies_first,
-            base,
-        });
+        let begin = if origin.is_optional { SenderRequest::BeginOptional } else { SenderRequest::Begin };
+        self.queue_message(&RequestMessage { request: Some(begin(origin)), verifies_first, base });
     }
 
     pub(crate) fn queue_request(&mut self, request: SenderRequest) {

@@ -7,7 +7,7 @@ mod prebuilt;
 
 use std::collections::{BTreeSet, HashMap};
 
-use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
+use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking, one_file};
 use prost::Message;
 use rustix::fs::FileType;
 
@@ -212,7 +212,7 @@ impl<'a> PendingCopy<'a> {
                     channel.reply(self.content.read_hashes(&query, origin.stable_seed())?)?
                 }
                 SenderRequest::CheckWrites(_) => {
-                    self.check_free_space().and_then(|()| channel.reply(Vec::new()))?
+                    self.check_free_space(&origin).and_then(|()| channel.reply(Vec::new()))?
                 }
                 SenderRequest::Commit(root) => return self.commit(origin, root),
                 _ => return Err(CopyError::Protocol("a request that is not part of a transfer")),
@@ -229,11 +229,14 @@ impl<'a> PendingCopy<'a> {
         }
     }
 
-    fn check_free_space(&self) -> Result<()> {
+    fn check_free_space(&self, origin: &CopyOrigin) -> Result<()> {
         let path = &self.store.path;
         // The rest of the copy may never fit, so no deleted volume is erased for it here.
-        make_room_blocking(path, SpaceNeed::Estimated(1)).map_err(|error| match error {
-            DiskSpaceError::Full { path, .. } => CopyError::DiskFull(path),
+        let need = if origin.is_optional { SpaceNeed::Optional } else { SpaceNeed::Estimated };
+        make_room_blocking(path, need(one_file(1))).map_err(|error| match error {
+            DiskSpaceError::Full { path, .. } | DiskSpaceError::FewInodes { path, .. } => {
+                CopyError::DiskFull(path)
+            }
             DiskSpaceError::Measure { source, .. } => file_error("read", path)(source),
         })
     }
@@ -305,7 +308,7 @@ impl<'a> PendingCopy<'a> {
         // Even a small transfer checks the free space, because many small transfers would fill the disk too.
         let written_blocks = self.content.written_blocks;
         if written_blocks > 0 {
-            self.check_free_space()?;
+            self.check_free_space(&origin)?;
         }
         let (kept_ids, mut damaged_ids) = self.list_tree(root)?;
         let is_kept = |id| kept_ids.as_ref().is_none_or(|ids| ids.contains(id));

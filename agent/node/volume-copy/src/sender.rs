@@ -3,10 +3,12 @@
 //! Every change of a file changes its version, which is derived from its ctime. So a pass over the tree that finds no
 //! change proves that the receiver has the tree as it was when the pass began. If the files do not come to rest, a pass
 //! while the writers are paused captures them. In a large tree, that pass visits only the files that have changed
-//! before, and a later pass confirms that the others were the same before and after the pause.
+//! before, and a later pass confirms that the others were the same before and after the pause. Several trees
+//! get one instant if each pass and each pause covers all of them.
 
 mod change_log;
 mod content;
+mod direct_io;
 mod handover;
 mod known_inodes;
 mod pass;
@@ -49,26 +51,48 @@ pub trait VolumeWriters {
 pub struct CopyStatistics {
     /// In both directions.
     pub transferred_bytes: u64,
+    /// The blocks that the receiver has got, each with its full size.
+    pub changed_bytes: u64,
+    /// False if the receiver had no copy, or had lost it.
+    pub had_previous_copy: bool,
     pub pause: Duration,
     /// How often the status of a file was read.
     pub visited_files: u64,
 }
 
-/// Returns when the receiver has the new copy on its disk. With `verifies_first`, the receiver first verifies its
-/// previous copy, so that this transfer repairs all damage.
-pub fn send_copy(
-    directory: &Path,
-    origin: CopyOrigin,
-    verifies_first: bool,
-    mut channel: CopyChannel,
-    writers: &dyn VolumeWriters,
-) -> Result<CopyStatistics> {
-    let seed = origin.stable_seed();
-    channel.queue_begin(origin, verifies_first, None);
-    let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
-    sender.content.seed = seed;
-    sender.read_versions()?;
-    send_whole_tree(&mut sender, writers)
+/// A transfer that the receiver has accepted.
+pub struct StartedCopy(TreeSender);
+
+impl StartedCopy {
+    /// With `verifies_first`, the receiver first verifies its previous copy, so that this transfer repairs all damage.
+    pub fn begin(
+        directory: &Path,
+        origin: CopyOrigin,
+        verifies_first: bool,
+        mut channel: CopyChannel,
+    ) -> Result<Self> {
+        let seed = origin.stable_seed();
+        channel.queue_begin(origin, verifies_first, None);
+        let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+        sender.content.seed = seed;
+        sender.read_versions()?;
+        Ok(Self(sender))
+    }
+}
+
+/// Sends several directories as they were at one instant. Returns when the receivers have the new copies on their disks.
+pub fn send_copies(copies: Vec<StartedCopy>, writers: &dyn VolumeWriters) -> Result<Vec<CopyStatistics>> {
+    let mut senders = Vec::from_iter(copies.into_iter().map(|copy| copy.0));
+    let pause = send_one_instant(&mut senders, writers)?;
+    if senders.len() > 1 {
+        // A receiver that has run out of space would keep its previous instant while the other receivers commit.
+        for sender in &mut senders {
+            sender.content.channel.call(SenderRequest::CheckWrites(true))?;
+        }
+    }
+    // No commit waits for the end of another, because this node could fail in between.
+    senders.iter_mut().try_for_each(request_commit)?;
+    senders.iter_mut().map(|sender| Ok(CopyStatistics { pause, ..wait_for_commit(sender)? })).collect()
 }
 
 /// Sends a copy that is never updated, without the files and directories at these paths, which begin with `./`.
@@ -88,40 +112,66 @@ pub(crate) fn send_copy_without(
 }
 
 fn send_whole_tree(sender: &mut TreeSender, writers: &dyn VolumeWriters) -> Result<CopyStatistics> {
+    let pause = send_one_instant(std::slice::from_mut(sender), writers)?;
+    Ok(CopyStatistics { pause, ..commit_copy(sender)? })
+}
+
+/// Returns for how long the writers were paused.
+fn send_one_instant(senders: &mut [TreeSender], writers: &dyn VolumeWriters) -> Result<Duration> {
+    let are_unchanged = |senders: &mut [TreeSender]| -> Result<bool> {
+        senders
+            .iter_mut()
+            .try_fold(true, |others, sender| Ok(sender.run_pass(PassKind::All)?.is_unchanged() && others))
+    };
     let mut pause = Duration::ZERO;
-    let mut is_consistent = sender.run_pass(PassKind::All)?.is_unchanged();
+    let mut is_consistent = are_unchanged(senders)?;
     for attempt in 0..MAX_ATTEMPTS {
-        is_consistent = is_consistent || sender.run_pass(PassKind::All)?.is_unchanged();
+        is_consistent = is_consistent || are_unchanged(senders)?;
         let limit = if attempt == 0 { FIRST_PAUSE_LIMIT } else { PAUSE_BUDGET.saturating_sub(pause) };
         if is_consistent || limit < MIN_PAUSE_LIMIT {
             break;
         }
-        catch_up(sender)?;
+        catch_up(senders)?;
         let started_at = Instant::now();
-        let captured = capture_while_paused(sender, writers, started_at + limit)?;
+        let captured = capture_while_paused(senders, writers, started_at + limit)?;
         pause += started_at.elapsed();
-        sender.content.channel.flush()?;
-        if let Some(captured) = captured {
-            is_consistent = confirm_other_files(sender, &captured)?;
+        senders.iter_mut().try_for_each(|sender| sender.content.channel.flush())?;
+        is_consistent = captured.is_some();
+        for (sender, pass) in senders.iter_mut().zip(captured.iter().flatten()) {
+            is_consistent = is_consistent && confirm_other_files(sender, pass)?;
         }
     }
-    if !is_consistent {
-        return Err(CopyError::TooManyChanges);
-    }
-    Ok(CopyStatistics { pause, ..commit_copy(sender)? })
+    if is_consistent { Ok(pause) } else { Err(CopyError::TooManyChanges) }
+}
+
+fn request_commit(sender: &mut TreeSender) -> Result<()> {
+    sender.content.channel.queue_request(SenderRequest::Commit(sender.root));
+    sender.content.channel.flush()
+}
+
+fn wait_for_commit(sender: &mut TreeSender) -> Result<CopyStatistics> {
+    sender.content.channel.read_reply()?;
+    Ok(CopyStatistics {
+        transferred_bytes: sender.content.channel.transferred_bytes,
+        changed_bytes: sender.content.changed_bytes,
+        had_previous_copy: sender.has_previous_copy,
+        pause: Duration::ZERO,
+        visited_files: sender.visited_files,
+    })
 }
 
 fn commit_copy(sender: &mut TreeSender) -> Result<CopyStatistics> {
-    let (channel, visited_files) = (&mut sender.content.channel, sender.visited_files);
-    channel.call(SenderRequest::Commit(sender.root))?;
-    Ok(CopyStatistics { transferred_bytes: channel.transferred_bytes, pause: Duration::ZERO, visited_files })
+    request_commit(sender)?;
+    wait_for_commit(sender)
 }
 
-fn catch_up(sender: &mut TreeSender) -> Result<()> {
+fn catch_up(senders: &mut [TreeSender]) -> Result<()> {
     for _ in 0..MAX_CATCH_UP_PASSES {
         let started_at = Instant::now();
-        sender.run_pass(PassKind::Active)?;
-        sender.content.channel.flush()?;
+        for sender in &mut *senders {
+            sender.run_pass(PassKind::Active)?;
+            sender.content.channel.flush()?;
+        }
         if started_at.elapsed() < SHORT_PASS {
             break;
         }
@@ -131,20 +181,21 @@ fn catch_up(sender: &mut TreeSender) -> Result<()> {
 
 /// Returns `None` if the time or the memory did not suffice.
 fn capture_while_paused(
-    sender: &mut TreeSender,
+    senders: &mut [TreeSender],
     writers: &dyn VolumeWriters,
     deadline: Instant,
-) -> Result<Option<PassResult>> {
-    let kind =
-        if sender.inodes.versions.len() <= SMALL_TREE_INODES { PassKind::All } else { PassKind::Active };
-    let mut result = None;
-    sender.content.pause_deadline = Some(deadline);
-    let was_paused = writers.run_paused(deadline, &mut || result = Some(sender.run_pass(kind)));
-    sender.content.pause_deadline = None;
+) -> Result<Option<Vec<PassResult>>> {
+    let inodes: usize = senders.iter().map(|sender| sender.inodes.versions.len()).sum();
+    let kind = if inodes <= SMALL_TREE_INODES { PassKind::All } else { PassKind::Active };
+    let mut result: Option<Result<Vec<PassResult>>> = None;
+    senders.iter_mut().for_each(|sender| sender.content.pause_deadline = Some(deadline));
+    let mut capture = || result = Some(senders.iter_mut().map(|sender| sender.run_pass(kind)).collect());
+    let was_paused = writers.run_paused(deadline, &mut capture);
+    senders.iter_mut().for_each(|sender| sender.content.pause_deadline = None);
     let was_paused = was_paused.map_err(CopyError::Pause)?;
     match result.transpose() {
         Err(CopyError::TooManyChanges) => Ok(None),
-        result => Ok(result?.filter(|pass| was_paused && !pass.has_missed_files)),
+        result => Ok(result?.filter(|passes| was_paused && passes.iter().all(|pass| !pass.has_missed_files))),
     }
 }
 

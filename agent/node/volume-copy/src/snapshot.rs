@@ -37,7 +37,7 @@ impl DirectorySnapshot {
         source: &Path,
         scratch: &Path,
         changed_since: i64,
-        make_room: impl FnOnce(u64) -> bool,
+        make_room: impl FnOnce(sys::DiskUsage) -> bool,
         writers: &dyn VolumeWriters,
     ) -> Result<Self> {
         let survey = || {
@@ -45,12 +45,12 @@ impl DirectorySnapshot {
             rustix::fs::syncfs(File::open(source)?)?;
             find_resting_parts(&SourceTree::open(source)?, changed_since)
         };
-        let (resting_parts, other_bytes) = survey().map_err(file_error("read", source))?;
+        let (resting_parts, other_files) = survey().map_err(file_error("read", source))?;
         if resting_parts.iter().any(|part| part.path == Path::new(".")) {
             return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts });
         }
         sys::create_private_directory(scratch).map_err(file_error("create", scratch))?;
-        if other_bytes > 0 && !make_room(other_bytes) {
+        if other_files.bytes > 0 && !make_room(other_files) {
             return Err(CopyError::DiskFull(source.to_owned()));
         }
         let (store, tree) = (CopyStore::new(scratch.join("copy")), scratch.join("files"));

@@ -2,6 +2,7 @@ mod comparison;
 mod damage;
 mod export;
 mod handover;
+mod instants;
 pub(crate) mod power_cuts;
 mod snapshot;
 
@@ -87,8 +88,10 @@ impl Fixture {
         let (sending_end, receiving_end) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             let channel = CopyChannel::new(LimitedStream(sending_end, bytes));
-            let sender =
-                scope.spawn(|| send_copy(&self.source, origin, verifies_first, channel, &self.writers));
+            let sender = scope.spawn(|| {
+                let copy = StartedCopy::begin(&self.source, origin, verifies_first, channel)?;
+                Ok(send_copies(vec![copy], &self.writers)?[0])
+            });
             // The receiver runs in the test's thread, whose reads and syncs a test can observe.
             let mut channel = CopyChannel::new(receiving_end);
             if let Ok(PeerRequest::Copy { origin, verifies_first, .. }) = channel.read_peer_request() {

@@ -24,6 +24,10 @@ pub(crate) enum InjectedBug {
     UndeletionOverwritesDirectory,
     /// A node erases deleted data for which the user has just asked.
     HoldIsIgnored,
+    /// A full node deletes a default copy without asking whether the volume's node still has the data.
+    CopyYieldsUnchecked,
+    /// A recovery does not say that it continues with a copy.
+    RecoveryHidesLoss,
 }
 
 thread_local! {

@@ -31,9 +31,9 @@ pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, ne
 pub use related_claims::add_related_claims;
 pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
 pub use settings::{
-    CLASS_PARAMETERS, COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION,
-    KEEP_DELETED_ANNOTATION, RECOVER_AFTER_ANNOTATION, VolumeSettings, VolumeSettingsError, choose_copy_node,
-    is_ephemeral_claim, list_setting_annotations,
+    CLASS_PARAMETERS, COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, DEFAULT_COPY_INTERVAL_ANNOTATION,
+    ENFORCE_SIZE_ANNOTATION, KEEP_DELETED_ANNOTATION, RECOVER_AFTER_ANNOTATION, VolumeSettings,
+    VolumeSettingsError, choose_copy_node, has_opted_out, is_ephemeral_claim, list_setting_annotations,
 };
 pub use stored::{
     CONFIRMATION_RECORD_INTERVAL, DataDetails, DataOrigin, NodeData, REPLACED_EPOCH_PREFIX, StoredVolume,

@@ -79,6 +79,17 @@ impl VolumeSurvey {
         })
     }
 
+    /// Whether a node that needs space may delete a copy: no user has asked for the copy, and the volume's directory has
+    /// all its data. The survey has to be new, and from a node whose disk works.
+    pub fn is_copy_dispensable(&self, volume: &LocalVolume, copy: &DataHistory) -> bool {
+        let is_requested = volume.copy_interval.is_some() && !volume.has_default_copy;
+        let is_contained =
+            self.find_directory(volume).is_some_and(|directory| copy.is_part_of(&directory.history()));
+        #[cfg(test)]
+        let is_contained = is_contained || InjectedBug::CopyYieldsUnchecked.is_active();
+        !is_requested && volume.transfer.is_none() && is_contained
+    }
+
     /// Returns data that the volume's directory lacks, although no recovery has decided against that data.
     pub fn find_conflict(&self, volume: &LocalVolume) -> Option<&NodeData> {
         let directory = self.find_directory(volume)?;
@@ -158,13 +169,16 @@ pub fn new_recovery(
     let mut transfer = VolumeTransfer { id, kind, step: TransferStep::Recover, ..VolumeTransfer::default() };
     for (volume, data) in choices {
         let epochs = survey.data_of(volume).chain([*data]).map(|data| data.history().epoch());
+        let copy_age = data.copy_age_seconds();
+        #[cfg(test)]
+        let copy_age = copy_age.filter(|_| !InjectedBug::RecoveryHidesLoss.is_active());
         transfer.node.clone_from(&data.node);
         transfer.cluster.clone_from(&data.stored.details.cluster);
         transfer.volumes.push(TransferredVolume {
             name: volume.name.clone(),
             from: volume.placement.clone(),
             history: Some(data.history()),
-            copy_age: data.copy_age_seconds().map(|age| format_human_duration(age.cast_signed())),
+            copy_age: copy_age.map(|age| format_human_duration(age.cast_signed())),
             former_volume: (data.stored.original_volume() != volume.name).then(|| data.stored.volume.clone()),
             interrupted: volume
                 .own_activation()

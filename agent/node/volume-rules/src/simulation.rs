@@ -8,14 +8,16 @@
 //! 4. When the faults end, the pod runs again, if necessary after the commands that the messages name.
 //! 5. A deleted directory comes back with exactly its writes. It is erased only after seven days or for lack of space, and
 //!    not after the user has asked for it.
+//! 6. A command that reports success has lost no acknowledged write, unless it has named that loss and was confirmed.
 
 mod deletions;
 mod disk;
 mod leader;
 mod nodes;
+mod planned_changes;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::{any, proptest};
@@ -70,6 +72,9 @@ struct EventCounts {
     former_copies: usize,
     undeletions: usize,
     starts: usize,
+    yielded_copies: usize,
+    departures: usize,
+    moves_from_failed_disks: usize,
 }
 
 struct Simulation {
@@ -100,6 +105,10 @@ struct Simulation {
     write_counts: [u32; 2],
     /// The writes of the deleted directory that a transfer brings back, by the ID of the transfer.
     requested_writes: BTreeMap<String, Writes>,
+    /// The IDs of the recoveries whose data the user has picked from a list of choices, and has confirmed.
+    confirmed_choices: BTreeSet<String>,
+    /// The node on which `disable-node` runs.
+    leaving_node: Option<usize>,
     counts: EventCounts,
 }
 
@@ -114,6 +123,7 @@ impl Simulation {
                 placement: VolumePlacement { node: "a".to_owned(), epoch: 0 },
                 copy_interval: copy_node.as_ref().map(|_| Duration::from_secs(10)),
                 copy_node,
+                has_default_copy: seed % 4 < 2,
                 ..LocalVolume::default()
             };
             (volume, INITIAL_REVISION)
@@ -139,6 +149,8 @@ impl Simulation {
             silently_damaged: [0; 2],
             write_counts: [0; 2],
             requested_writes: BTreeMap::new(),
+            confirmed_choices: BTreeSet::new(),
+            leaving_node: None,
             counts: EventCounts::default(),
             rng,
         }
@@ -215,6 +227,7 @@ impl Simulation {
             4 => drop(self.keep_all_writes(volume, |simulation| simulation.maintain_volume(volume))),
             _ => self.run_leader(volume),
         }
+        self.continue_departure();
         if !self.happens(0.5) {
             self.cached_index += self.choose(self.api.len() - self.cached_index);
         }
@@ -230,9 +243,11 @@ impl Simulation {
                 self.nodes[node].remaining_writes.set(Some(count));
             }
             3 | 4 => self.nodes[node].is_disconnected = true,
-            5 => self.nodes[node].is_full = true,
+            5 => self.fill_disk(node),
+            6 if self.loses_data => self.nodes[node].has_failed_disk = true,
             6..=16 => self.repair_node(node),
-            17..=23 => self.move_volume(volume, node),
+            17 => self.disable_node(node),
+            18..=23 => self.move_volume(volume, node),
             24 => self.cancel_transfer(volume),
             25 => self.delete_pod(),
             26 if self.happens(0.2) => self.now += 3600,
@@ -254,7 +269,7 @@ impl Simulation {
 
     fn repair_node(&mut self, node: usize) {
         let node = &mut self.nodes[node];
-        (node.is_off, node.is_disconnected, node.is_full) = (false, false, false);
+        (node.is_off, node.is_disconnected, node.is_full, node.has_failed_disk) = Default::default();
     }
 
     fn damage_copy(&mut self, node: usize, volume: usize) {
@@ -376,6 +391,14 @@ fn new_claims_get_the_directories_of_deleted_claims() {
 }
 
 #[test]
+fn copies_yield_nodes_leave_and_failed_disks_hand_over() {
+    let runs = Vec::from_iter((0..60).map(simulate_faults));
+    assert!(runs.iter().any(|counts| counts.yielded_copies > 0));
+    assert!(runs.iter().any(|counts| counts.departures > 0));
+    assert!(runs.iter().any(|counts| counts.moves_from_failed_disks > 0));
+}
+
+#[test]
 fn a_seed_always_gives_the_same_simulation() {
     assert_eq!(simulate_faults(7), simulate_faults(7));
 }
@@ -393,6 +416,8 @@ fn injected_bugs_are_detected() {
         (InjectedBug::RecoveryIgnoresPods, "invariant 4"),
         (InjectedBug::VolumesMoveAlone, "invariant 4"),
         (InjectedBug::HoldIsIgnored, "invariant 5"),
+        (InjectedBug::CopyYieldsUnchecked, "invariant 2"),
+        (InjectedBug::RecoveryHidesLoss, "invariant 6"),
     ] {
         let is_detected = |seed: &u64| {
             let failure = bug.inject(|| std::panic::catch_unwind(|| simulate_faults(*seed))).err();

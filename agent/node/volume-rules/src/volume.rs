@@ -10,8 +10,8 @@ use resources::rules::storage::{
 };
 
 use crate::settings::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION, KEEP_DELETED_ANNOTATION,
-    find_value, parse_duration,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, DEFAULT_COPY_INTERVAL_ANNOTATION,
+    ENFORCE_SIZE_ANNOTATION, KEEP_DELETED_ANNOTATION, RECOVER_AFTER_ANNOTATION, find_value, parse_duration,
 };
 use crate::transfer::{TransferKind, TransferStep, TransferredVolume, VolumePlacement, VolumeTransfer};
 
@@ -61,7 +61,11 @@ pub struct LocalVolume {
     pub path: PathBuf,
     pub placement: VolumePlacement,
     pub copy_interval: Option<Duration>,
+    /// True if the interval is the cluster's. Such a copy uses only spare time and space.
+    pub has_default_copy: bool,
     pub copy_node: Option<String>,
+    pub recover_after: Option<Duration>,
+    pub claimed_bytes: u64,
     pub size_limit: Option<u64>,
     /// True if the data is not kept after the deletion of the claim.
     pub is_erased_with_claim: bool,
@@ -94,13 +98,19 @@ impl LocalVolume {
         let transfer = value(TRANSFER_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
         let claim =
             spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_ref().zip(claim.name.as_ref()));
+        let duration = |name| parse_duration(annotation(name)).ok().flatten();
+        let (interval, default_interval) =
+            (duration(COPY_INTERVAL_ANNOTATION), duration(DEFAULT_COPY_INTERVAL_ANNOTATION));
+        let claimed_bytes = storage_bytes(spec.capacity.as_ref()).unsigned_abs();
         Some(Self {
             claim: claim.map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default(),
             path: spec.local.as_ref()?.path.clone().into(),
-            copy_interval: parse_duration(annotation(COPY_INTERVAL_ANNOTATION)).ok().flatten(),
+            copy_interval: interval.or(default_interval),
+            has_default_copy: interval.is_none() && default_interval.is_some(),
+            recover_after: duration(RECOVER_AFTER_ANNOTATION),
+            claimed_bytes,
             copy_node: value(COPY_NODE_ANNOTATION).map(str::to_owned),
-            size_limit: value(ENFORCE_SIZE_ANNOTATION)
-                .map(|_| storage_bytes(spec.capacity.as_ref()).unsigned_abs()),
+            size_limit: value(ENFORCE_SIZE_ANNOTATION).map(|_| claimed_bytes),
             is_erased_with_claim: value(KEEP_DELETED_ANNOTATION) == Some("false"),
             transfer: transfer.map(|transfer| complete_legacy_transfer(transfer, &name, &placement)),
             transfer_error: value(TRANSFER_ERROR_ANNOTATION).map(str::to_owned),

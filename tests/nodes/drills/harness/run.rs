@@ -21,8 +21,14 @@ const SETTLING_TIME: Duration = Duration::from_secs(20);
 const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
 
 /// The lab has no internet, and its nodes share the hardware of this machine. No owner in a drill can change that.
-pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 4] =
-    [ProblemKind::NoTimeServer, ProblemKind::OutsideNamesFail, ProblemKind::DiskFillsUp, ProblemKind::TooHot];
+/// Most drills also have no target for backups.
+pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 5] = [
+    ProblemKind::VolumesUnprotected,
+    ProblemKind::NoTimeServer,
+    ProblemKind::OutsideNamesFail,
+    ProblemKind::DiskFillsUp,
+    ProblemKind::TooHot,
+];
 
 type Probe<'a> = Box<dyn Fn(&DrillCluster) -> bool + 'a>;
 
@@ -397,6 +403,7 @@ impl<'a> DrillRun<'a> {
                         .ok_or_else(|| format!("open: {open_ids:?}"))
                 },
             );
+            self.announced.retain(|id, _| !self.seen_problems[id].is_expiring);
             self.assert_sent_after_beginning(&[SentTransition::Ended]);
         }
     }

@@ -99,6 +99,7 @@ pub enum HistoryEntryKind {
     PowerCut,
     Recovery,
     Update,
+    Erasure,
     /// An agent of a later version has recorded the entry.
     #[default]
     #[serde(other)]
@@ -112,6 +113,7 @@ impl std::fmt::Display for HistoryEntryKind {
             Self::PowerCut => "power cut",
             Self::Recovery => "recovery",
             Self::Update => "update",
+            Self::Erasure => "erasure",
             Self::Other => "other",
         })
     }

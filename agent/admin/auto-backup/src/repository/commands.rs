@@ -135,10 +135,10 @@ impl ResticSession {
 
     pub(crate) fn save_volume(&self, origin: &SnapshotOrigin, source: &BackedUpVolume) -> Result<()> {
         let (started_at, volume) = (Timestamp::now().as_second(), &source.volume);
-        let save = |changed_since, need: fn(u64) -> SpaceNeed| {
+        let save = |changed_since, need: fn(sys::DiskUsage) -> SpaceNeed| {
             source.with_snapshot(
                 changed_since,
-                |path, bytes| make_room_blocking(path, need(bytes)).is_ok(),
+                |path, usage| make_room_blocking(path, need(usage)).is_ok(),
                 |snapshot| self.save_snapshot(origin, &volume.claim, snapshot),
             )
         };

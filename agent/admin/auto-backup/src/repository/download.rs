@@ -6,13 +6,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{BackupLosses, BackupSnapshot, ProgressReporter};
-use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking};
+use disk_space::{DiskSpaceError, SpaceNeed, make_room_blocking, usage_beyond};
 use jiff::Timestamp;
 use local_volumes::{
     ConfinedDirectory, SQLITE_JOURNAL_SUFFIXES, StoppedVolume, VolumeRestore, list_related_files,
     select_restored_path,
 };
 use serde::Deserialize;
+use sys::DiskUsage;
 
 use super::process::{ResticSession, RunMode};
 use crate::error::{AutoBackupError, Result, io_error};
@@ -22,6 +23,8 @@ use crate::rules::failure::{BackupFailure, FailureCause};
 const BLOCK_BYTES: u64 = 4096;
 /// For the name of a file, and for its entry in the copy from which the volume is built.
 const METADATA_BYTES: u64 = 256;
+/// A directory exists in the download, in that copy and in the new volume, which share their files.
+const INODES_PER_DIRECTORY: u64 = 3;
 
 /// A line of `restic ls --json`.
 #[derive(Deserialize)]
@@ -58,6 +61,8 @@ struct DownloadSize {
     /// Includes the holes of sparse files that the node does not have.
     bytes: u64,
     unchanged_bytes: u64,
+    inodes: u64,
+    unchanged_inodes: u64,
     /// restic stops listing at a directory that it cannot read.
     is_incomplete: bool,
 }
@@ -108,11 +113,13 @@ impl VolumeDownload<'_> {
         let size = self.measure(claim, present.as_deref())?;
         self.target.discard_earlier_download()?;
         let shortage = self.make_room(&size, present.as_deref().filter(|_| !size.is_incomplete))?;
+        let downloaded_inodes = sys::measure_disk_usage(&[self.target.downloaded_files()]).inodes;
+        let inodes = size.inodes.saturating_sub(size.unchanged_inodes + downloaded_inodes);
         match shortage {
             Some(space) if space.reusable > 0 && space.has_room_for(space.missing_bytes()) => {
                 make_room_blocking(
                     &self.target.download_directory(),
-                    SpaceNeed::Known(space.missing_bytes()),
+                    SpaceNeed::Known(DiskUsage { bytes: space.missing_bytes(), inodes }),
                 )?;
                 self.reuse_unchanged_files()?;
             }
@@ -123,7 +130,7 @@ impl VolumeDownload<'_> {
                 self.target.erase_changed_files()?;
                 make_room_blocking(
                     &self.target.download_directory(),
-                    SpaceNeed::Known(space.missing_bytes()),
+                    SpaceNeed::Known(DiskUsage { bytes: space.missing_bytes(), inodes }),
                 )?;
             }
             Some(space) if !size.is_incomplete && !self.may_fit_with_holes(&space)? => {
@@ -248,6 +255,8 @@ impl VolumeDownload<'_> {
                 size.entries += 1;
                 size.bytes = size.bytes.saturating_add(unchanged.unwrap_or(bytes) + METADATA_BYTES);
                 size.unchanged_bytes += unchanged.unwrap_or(0);
+                size.inodes += if file.kind == "dir" { INODES_PER_DIRECTORY } else { 1 };
+                size.unchanged_inodes += u64::from(unchanged.is_some());
                 regular_files += u64::from(file.kind == "file");
             }
         })?;
@@ -264,18 +273,32 @@ impl VolumeDownload<'_> {
 
     /// Returns `None` if the download fits without a further change to the volume.
     fn make_room(&self, size: &DownloadSize, present: Option<&Path>) -> Result<Option<SpaceShortage>> {
-        let measure = |path: &Path| sys::measure_disk_usage(&[path.to_owned()]).bytes;
-        let (is_in_place, unchanged) =
-            (self.target.is_in_place(), present.map_or(0, |_| size.unchanged_bytes));
-        let reusable = unchanged + if is_in_place { measure(&self.target.downloaded_files()) } else { 0 };
-        let needed = if is_in_place { size.bytes.saturating_sub(reusable) } else { size.bytes };
-        match make_room_blocking(&self.target.download_directory(), SpaceNeed::Known(needed)) {
-            Err(DiskSpaceError::Full { max_free_bytes: free, reserved_bytes: reserved, .. }) => {
-                let changed = present.map_or(0, measure).saturating_sub(unchanged);
-                Ok(Some(SpaceShortage { backup: size.bytes, reusable, changed, free, reserved }))
-            }
-            result => Ok(result.map(|()| None)?),
+        let measure = |path: &Path| sys::measure_disk_usage(&[path]);
+        let (is_in_place, directory) = (self.target.is_in_place(), self.target.download_directory());
+        let unchanged =
+            present.map(|_| DiskUsage { bytes: size.unchanged_bytes, inodes: size.unchanged_inodes });
+        let mut reusable = unchanged.unwrap_or_default();
+        if is_in_place {
+            reusable += measure(&self.target.downloaded_files());
         }
+        let whole = DiskUsage { bytes: size.bytes, inodes: size.inodes };
+        let missing = usage_beyond(whole, reusable);
+        let (free, reserved) =
+            match make_room_blocking(&directory, SpaceNeed::Known(if is_in_place { missing } else { whole }))
+            {
+                Err(DiskSpaceError::Full { max_free_bytes, reserved_bytes, .. }) => {
+                    (max_free_bytes, reserved_bytes)
+                }
+                // The unchanged files keep their inodes. If the other files fit too, no bytes limit the download.
+                Err(DiskSpaceError::FewInodes { .. }) if !is_in_place && reusable.bytes > 0 => {
+                    make_room_blocking(&directory, SpaceNeed::Known(missing))?;
+                    (missing.bytes, 0)
+                }
+                result => return Ok(result.map(|()| None)?),
+            };
+        let changed =
+            present.map_or(0, |path| measure(path).bytes).saturating_sub(unchanged.unwrap_or_default().bytes);
+        Ok(Some(SpaceShortage { backup: size.bytes, reusable: reusable.bytes, changed, free, reserved }))
     }
 
     fn may_fit_with_holes(&self, space: &SpaceShortage) -> Result<bool> {

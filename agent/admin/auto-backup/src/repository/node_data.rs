@@ -198,15 +198,15 @@ impl ResticSession {
 
     /// restic cannot measure a damaged snapshot, whose intact files are still downloaded.
     fn ensure_download_fits(&self, snapshot: &BackupSnapshot, path: &Path) -> Result<()> {
-        if let Ok(count) = self.read_statistic(&snapshot.id, "restore-size", "total_file_count")
-            && let Some(shortage) = describe_memory_shortage(count, self.memory_limit())
-        {
+        let inodes = self.read_statistic(&snapshot.id, "restore-size", "total_file_count").unwrap_or(0);
+        if let Some(shortage) = describe_memory_shortage(inodes, self.memory_limit()).filter(|_| inodes > 0) {
             return Err(FailureCause::NoMemory.with_detail(shortage).into());
         }
-        if make_room_blocking(path, SpaceNeed::Known(snapshot.bytes.unwrap_or_default())).is_err()
+        let make_room = |bytes| make_room_blocking(path, SpaceNeed::Known(sys::DiskUsage { bytes, inodes }));
+        if make_room(snapshot.bytes.unwrap_or_default()).is_err()
             && let Ok(bytes) = self.measure_distinct_bytes(&snapshot.id)
         {
-            make_room_blocking(path, SpaceNeed::Known(bytes))?;
+            make_room(bytes)?;
         }
         Ok(())
     }

@@ -380,7 +380,7 @@ impl ResticSession {
             if self.cached_bytes() > max_cached_bytes {
                 return Err(FailureCause::NoMemory.into());
             }
-            if matches!(mode, RunMode::Download(path) if make_room_blocking(path, SpaceNeed::Estimated(0)).is_err())
+            if matches!(mode, RunMode::Download(path) if make_room_blocking(path, SpaceNeed::Estimated(Default::default())).is_err())
             {
                 return Err(FailureCause::NodeDiskFull.into());
             }

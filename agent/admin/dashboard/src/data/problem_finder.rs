@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent_socket::ProblemList;
 use jiff::Timestamp;
+use machine_monitor::{ObjectFault, ProblemKind};
 use problem_ledger::{ClusterFact, LedgerReport};
 use problems::collect_problems;
 use problems::machines::{MachineCache, MachineSummary};
@@ -52,6 +53,7 @@ impl ProblemFinder {
         let _viewer = self.0.register_cluster_viewer();
         let machines = self.0.fetch_problem_sources(REPORT_TIMEOUT).await;
         let mut facts = Vec::from_iter(machines.machines().filter_map(find_unclean_boot));
+        facts.extend(machines.object_faults().filter_map(|(_, fault)| find_erasure(fault)));
         self.0.read_cache(|cache| {
             facts.extend(cache.events.rows().filter_map(find_recovery).take(MAX_RECOVERY_EVENTS))
         });
@@ -82,6 +84,13 @@ fn find_unclean_boot(machine: &MachineSummary) -> Option<ClusterFact> {
         node: machine.name.clone(),
         uptime: Duration::from_secs(machine.report.uptime_seconds?),
     })
+}
+
+fn find_erasure(fault: &ObjectFault) -> Option<ClusterFact> {
+    let claim = format!("{}/{}", fault.namespace, fault.name);
+    fault
+        .is(ProblemKind::VolumeErased)
+        .then(|| ClusterFact::VolumeErased { claim, id: sanitize_name(&fault.detail) })
 }
 
 fn find_recovery(event: &EventRow) -> Option<ClusterFact> {

@@ -8,7 +8,7 @@ use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use sys::format_size;
-use volume_rules::{MAX_BACKUP_AGE, StoredVolume, StoredVolumeKind, find_newest_copy};
+use volume_rules::{StoredVolume, StoredVolumeKind, find_newest_copy};
 
 use crate::filter::RowFilter;
 
@@ -27,12 +27,17 @@ pub(crate) struct ClaimSummary {
     backup_age_seconds: Option<i64>,
     #[serde(skip)]
     copy_state: CopyState,
+    #[serde(skip)]
+    has_recent_backup: bool,
+    /// False if the claim has opted out, or a driver stores the volume.
+    #[serde(skip)]
+    needs_protection: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyState {
     Copied,
-    /// The claim asks for no copy, or there is no other node.
+    /// The claim has opted out, there is no other node, or a backup replaces a default copy.
     NotRequested,
     /// The first copy was not made yet, or the last one has failed.
     Missing,
@@ -52,6 +57,8 @@ pub(crate) struct CopiedData {
     pub(crate) unknown_volumes: usize,
     #[serde(skip)]
     has_missing_copy: bool,
+    #[serde(skip)]
+    has_unprotected_volume: bool,
     /// False until the API has listed the volumes.
     #[serde(skip)]
     pub(crate) is_known: bool,
@@ -73,9 +80,14 @@ impl CopiedData {
                 .map(|time| Timestamp::now().duration_since(time).as_secs().max(0)),
             volumes: claims.len(),
             copied_volumes: in_state(CopyState::Copied).count(),
-            backed_up_volumes: claims.iter().filter(|claim| claim.has_recent_backup()).count(),
+            backed_up_volumes: claims.iter().filter(|claim| claim.has_recent_backup).count(),
             unknown_volumes: in_state(CopyState::Unknown).count(),
             has_missing_copy: in_state(CopyState::Missing).next().is_some(),
+            has_unprotected_volume: claims.iter().any(|claim| match claim.copy_state {
+                CopyState::Copied => false,
+                CopyState::NotRequested => claim.needs_protection && !claim.has_recent_backup,
+                CopyState::Missing | CopyState::Unknown => !claim.has_recent_backup,
+            }),
             is_known: cache.volumes.was_listed(),
             sizes_text: sizes
                 .map(|(copied, used)| format!("{} of {}", format_size(copied), format_size(used))),
@@ -86,8 +98,8 @@ impl CopiedData {
         match self.volumes {
             _ if self.has_missing_copy => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
-            volumes if volumes == self.copied_volumes.max(self.backed_up_volumes) => StatusStyle::Healthy,
-            _ => StatusStyle::InProgress,
+            _ if self.has_unprotected_volume => StatusStyle::InProgress,
+            _ => StatusStyle::Healthy,
         }
     }
 
@@ -139,10 +151,6 @@ impl ClaimSummary {
             None if self.row.phase == "Bound" => "unknown".to_owned(),
             None => String::new(),
         }
-    }
-
-    fn has_recent_backup(&self) -> bool {
-        self.backup_age_seconds.is_some_and(|age| age.unsigned_abs() <= MAX_BACKUP_AGE.as_secs())
     }
 
     pub(crate) fn backup_text(&self) -> String {
@@ -209,10 +217,17 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     let damage = details.any(|details| details.damaged_files > 0).then_some("the copy has damaged files");
     let problem = directory.and_then(|stored| stored.problem.as_deref()).or(damage);
     let has_report = |node: &str| machines.usage_reports().any(|(name, _)| name == node);
+    let has_recent_backup = volume.is_some_and(|volume| volume.has_recent_backup(Timestamp::now()));
     let copy_state = match (local_node, copy_node) {
         (None, _) => CopyState::Unknown,
         // An earlier copy is no longer updated.
         (_, None) => CopyState::NotRequested,
+        _ if problem.is_some()
+            && has_recent_backup
+            && volume.is_some_and(|volume| volume.has_default_copy) =>
+        {
+            CopyState::NotRequested
+        }
         _ if problem.is_some() => CopyState::Missing,
         (Some(node), Some(copy_node)) if !has_report(node) || !has_report(copy_node) => CopyState::Unknown,
         _ if newest_copy.is_some() => CopyState::Copied,
@@ -221,6 +236,8 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     ClaimSummary {
         row: row.clone(),
         copy_state,
+        has_recent_backup,
+        needs_protection: volume.is_some_and(|volume| volume.needs_protection),
         backup_age_seconds: volume.and_then(|volume| volume.backup_age_seconds(Timestamp::now())),
         node_name: sanitize_name(local_node.or(mount.map(|(node, _)| node)).unwrap_or_default()),
         used_bytes: directory.and_then(|stored| stored.used_bytes).or(mount.map(|(_, bytes)| bytes)),

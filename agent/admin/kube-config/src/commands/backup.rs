@@ -225,7 +225,7 @@ pub(crate) async fn run_restore(
     }
     ensure!(
         args.only_volumes || !info.role.is_in_cluster(),
-        "this node is in a cluster already (as {}): kube-config disable-node takes it out and deletes its state",
+        "this node is in a cluster already (as {}): kube-config disable-node --force takes it out, deletes its state, and keeps its volumes",
         info.node
     );
     // Without `--force`, the agent restores only a cluster that no longer runs, so a script needs no `--yes`.

@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
-use volume_rules::{LocalVolume, read_backup_time};
+use volume_rules::{LocalVolume, MAX_BACKUP_AGE, has_opted_out, read_backup_time};
 
 use super::TableRow;
 use crate::object_key::ObjectKey;
-use crate::text::sanitize_optional_name;
+use crate::text::{ObjectTime, sanitize_optional_name};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeRow {
@@ -20,11 +20,19 @@ pub struct VolumeRow {
     pub node_name: String,
     /// Empty unless the volume is copied.
     pub copy_node_name: String,
+    pub has_default_copy: bool,
+    /// True if the data is on the disk of a node, and its claim has not opted out of copies.
+    pub needs_protection: bool,
+    pub(crate) creation_timestamp: ObjectTime,
     pub has_failed_transfer: bool,
     backup_time: Option<Timestamp>,
 }
 
 impl VolumeRow {
+    pub fn has_recent_backup(&self, now: Timestamp) -> bool {
+        self.backup_age_seconds(now).is_some_and(|age| age.unsigned_abs() <= MAX_BACKUP_AGE.as_secs())
+    }
+
     pub fn backup_age_seconds(&self, now: Timestamp) -> Option<i64> {
         self.backup_time.map(|time| now.duration_since(time).as_secs().max(0))
     }
@@ -56,6 +64,10 @@ impl TableRow for VolumeRow {
             }),
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
+            has_default_copy: local.as_ref().is_some_and(|local| local.has_default_copy),
+            needs_protection: spec.is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some())
+                && !has_opted_out(&volume.metadata),
+            creation_timestamp: ObjectTime(volume.metadata.creation_timestamp.as_ref().map(|time| time.0)),
             has_failed_transfer: local.as_ref().is_some_and(|local| local.transfer_error.is_some()),
             backup_time: read_backup_time(volume),
         }

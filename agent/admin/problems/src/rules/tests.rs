@@ -1,4 +1,5 @@
 mod outcomes;
+mod volumes;
 
 use api_client::watch::ObjectEvent;
 use jiff::SignedDuration;

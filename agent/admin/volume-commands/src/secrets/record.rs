@@ -31,7 +31,7 @@ pub(super) struct SecretRecord {
     pub kept: SecretSet,
     /// The values that came with undeleted data. Each waits until a pod of the claim uses its Secret.
     pub returning: SecretSet,
-    /// The values that the returned values have overwritten.
+    /// The values that the returned values have overwritten, or else the first values of a Secret that has changed.
     pub replaced: SecretSet,
 }
 
@@ -97,12 +97,18 @@ impl SecretRecord {
     pub(super) fn keep(&mut self, used: &SecretSet) {
         for (name, secret) in used {
             let is_ignored = IGNORED_TYPES.contains(&secret.type_.as_deref().unwrap_or_default());
-            if !is_ignored && measure(secret) <= MAX_KEPT_BYTES {
-                self.kept.insert(name.clone(), to_manifest(secret));
+            if is_ignored || measure(secret) > MAX_KEPT_BYTES {
+                continue;
+            }
+            // A chart whose claim outlives `helm uninstall` generates a new password, which does not open the database.
+            let earlier = self.kept.insert(name.clone(), to_manifest(secret));
+            if let Some(earlier) = earlier.filter(|earlier| earlier.data != secret.data) {
+                self.replaced.entry(name.clone()).or_insert(earlier);
             }
         }
         if self.kept.values().map(measure).sum::<usize>() > MAX_KEPT_BYTES {
             self.kept.retain(|name, _| used.contains_key(name));
+            self.replaced.retain(|name, _| used.contains_key(name));
         }
     }
 
@@ -180,6 +186,13 @@ mod tests {
         assert_eq!(SecretRecord::parse(&record.to_object()).unwrap(), record);
         record.keep(&[secret("b", "Opaque", 100_000), secret("db", "Opaque", 8)].into());
         assert_eq!(Vec::from_iter(record.kept.keys()), ["b", "db"]);
+    }
+
+    #[test]
+    fn first_password_outlives_the_passwords_of_later_installations() {
+        let mut record = record(0);
+        [8, 12, 16].into_iter().for_each(|bytes| record.keep(&[secret("db", "Opaque", bytes)].into()));
+        assert_eq!(record.replaced["db"].data, secret("db", "Opaque", 8).1.data);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod,
@@ -224,4 +225,31 @@ pub fn bound_volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
 /// Returns the name of a claim's storage class, which may be empty.
 pub fn storage_class_name(claim: &PersistentVolumeClaim) -> &str {
     claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
+}
+
+/// The values that [`parse_volume_duration`] accepts, for messages.
+pub const VOLUME_DURATION_SYNTAX: &str = "a duration between 5s and a year, such as 10m or 24h, or off";
+
+/// Parses the time between two copies, or until a recovery. Returns `None` for an invalid text, and `Some(None)` for `off`.
+pub fn parse_volume_duration(text: &str) -> Option<Option<Duration>> {
+    if text.trim().eq_ignore_ascii_case("off") {
+        return Some(None);
+    }
+    let duration = Duration::try_from(crate::values::time::parse_go_duration(text.trim())?).ok()?;
+    (Duration::from_secs(5)..=Duration::from_secs(365 * 24 * 3600))
+        .contains(&duration)
+        .then_some(Some(duration))
+}
+
+/// The settings of the local volumes whose claim and class have none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeDefaults {
+    pub copy_interval: Option<Duration>,
+    pub recover_after: Option<Duration>,
+}
+
+impl Default for VolumeDefaults {
+    fn default() -> Self {
+        Self { copy_interval: Some(Duration::from_secs(15 * 60)), recover_after: None }
+    }
 }

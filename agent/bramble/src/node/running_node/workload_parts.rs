@@ -227,6 +227,7 @@ impl NodeStarter<'_> {
             kubelet.pod_cgroup_parents(),
             self.spawner.faults.objects.clone(),
         );
+        kubelet.use_copy_service(&service);
         self.spawner
             .spawn_until_shutdown(service.clone().run(accept_volume_streams(&self.plane.stream_handlers)));
         service

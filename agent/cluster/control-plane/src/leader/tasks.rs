@@ -133,9 +133,11 @@ impl LeaderTasks {
         );
         let (this, cancel) = (self.clone(), term_end.clone());
         let mut ca_certificates = self.ca_certificates.clone();
+        let mut volume_defaults = self.options.volume_defaults.clone();
         spawn_for_term(&mut tasks, term_end, async move {
             loop {
                 ca_certificates.mark_unchanged();
+                volume_defaults.mark_unchanged();
                 while let Err(error) = store_ipv6_ranges(&this.cluster_keys.kv, &this.cluster_settings).await
                 {
                     tracing::warn!(error = format_args!("{error:#}"), "cannot update cluster settings yet");
@@ -153,6 +155,7 @@ impl LeaderTasks {
                     () = this.restore_system_objects() => return,
                     // The controllers have to give pods the new CA's certificate.
                     Ok(()) = ca_certificates.changed() => cancel.cancel(),
+                    Ok(()) = volume_defaults.changed() => cancel.cancel(),
                     // The registry takes its port from load balancers, and returns it.
                     () = registry::wait_for_registry_change(client, has_registry) => cancel.cancel(),
                 }
@@ -192,6 +195,7 @@ impl LeaderTasks {
             })),
             only_api_controllers: !self.options.run_controllers,
             reserved_ports,
+            volume_defaults: *self.options.volume_defaults.borrow(),
             load_balancer: self.settings.load_balancer,
             node_monitor_grace: self.settings.node_monitor_grace,
             pod_eviction_timeout: self.settings.pod_eviction_timeout,

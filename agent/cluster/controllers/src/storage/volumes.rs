@@ -34,7 +34,7 @@ use k8s_openapi::{
 };
 use kube_core::ResourceExt;
 use resources::rules::storage::{
-    BOUND_BY_CONTROLLER_ANNOTATION, DEFAULT_CLASS_ANNOTATION, LOCAL_PATH_PROVISIONER,
+    BOUND_BY_CONTROLLER_ANNOTATION, DEFAULT_CLASS_ANNOTATION, LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR,
     SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_path, is_locally_provisioned,
     is_volume_reserved_for, newest_default_class, requested_storage_bytes, reserved_volume_satisfies_claim,
     selected_node, storage_bytes, storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
@@ -332,7 +332,10 @@ fn expand_volume(
     if requested_bytes <= volume_bytes {
         return None;
     }
-    let node = node_of_volume(volume, cx);
+    // The Node tells only the size of the disk with its data directory.
+    let path = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()).map(|local| local.path.as_str());
+    let node =
+        node_of_volume(volume, cx).filter(|_| path.is_some_and(|path| path.starts_with(LOCAL_VOLUMES_DIR)));
     let disk = node.and_then(|node| node.status.as_ref()?.capacity.as_ref()?.get("ephemeral-storage"));
     let disk = disk.and_then(|size| resources::values::quantity::ResourceQuantity::parse(&size.0).ok());
     if let Some(disk) = disk.filter(|disk| disk.value() < requested_bytes) {

@@ -105,7 +105,11 @@ data:
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {name: victoria-metrics, namespace: monitoring}
+metadata:
+  name: victoria-metrics
+  namespace: monitoring
+  # Copies of metrics would use up the writes that the volumes of applications need.
+  annotations: {bramble.io/copy-interval: "off"}
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 2Gi}}

@@ -1,4 +1,4 @@
-//! Evicts pods that exceed their limits of ephemeral storage: those of their containers and of emptyDir volumes.
+//! Evicts pods that exceed their limits of storage: those of their containers, of emptyDir volumes and of claims.
 //!
 //! Measuring a pod means reading all its directories, which is slow on an SD card. Therefore the free space of the
 //! file system is checked first, which needs no disk access: a pod is measured again only after the file system has
@@ -32,6 +32,7 @@ const STORAGE: &str = "ephemeral-storage";
 const EMPTY_DIR_SIGNAL: &str = "emptydirfs.limit";
 const POD_SIGNAL: &str = "ephemeralpodfs.limit";
 const CONTAINER_SIGNAL: &str = "ephemeralcontainerfs.limit";
+const CLAIM_SIGNAL: &str = "localvolumefs.limit";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Deleted files can hide that a pod has grown. So pods are also measured after this time, unless nothing was written.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_secs(600);
@@ -64,7 +65,7 @@ pub async fn enforce_storage_limits(node: &LocalNode, shutdown: CancellationToke
                 let disk_growth = growth.bytes;
                 let limits = measure_pod(node, &pod).await;
                 if let Some(exceeded) = limits.iter().find(|limit| limit.used > limit.limit) {
-                    evict_pod(node, &pod, exceeded);
+                    evict_pod(node, &pod, exceeded.signal, &exceeded.message);
                 }
                 let headroom = limits.iter().map(|limit| limit.limit.saturating_sub(limit.used)).min();
                 let headroom = headroom.unwrap_or(u64::MAX);
@@ -104,8 +105,28 @@ impl StorageMeasurement {
     }
 }
 
-fn evict_pod(node: &LocalNode, pod: &Pod, exceeded: &StorageLimit) {
-    let message = exceeded.message.as_str();
+/// Evicts the pods of each local volume that was found to fill its disk beyond its claim.
+pub async fn evict_stopped_writers(node: &LocalNode) {
+    let mut claims = node.local_volumes.watch_stopped_writers();
+    claims.mark_changed();
+    while claims.changed().await.is_ok() {
+        let stopped = claims.borrow_and_update().clone();
+        for (path, claim) in stopped {
+            let directories = node.local_volumes.directories.clone();
+            let pod_dirs: Vec<PathBuf> =
+                sys::run_blocking(move || directories.pods_using(&path).collect()).await;
+            let uses_volume =
+                |pod: &&Arc<Pod>| pod_dirs.iter().any(|dir| dir.ends_with(pod.uid().unwrap_or_default()));
+            let message = format!("The volume {claim} exceeds its claim, and was filling the disk. ");
+            node.active_pods()
+                .iter()
+                .filter(uses_volume)
+                .for_each(|pod| evict_pod(node, pod, CLAIM_SIGNAL, &message));
+        }
+    }
+}
+
+fn evict_pod(node: &LocalNode, pod: &Pod, signal: &'static str, message: &str) {
     if is_critical_pod(pod) {
         tracing::warn!(pod = namespaced_name(pod), reason = message.trim_end(), "cannot evict critical pod");
         return;
@@ -118,7 +139,7 @@ fn evict_pod(node: &LocalNode, pod: &Pod, exceeded: &StorageLimit) {
         grace_period: Some(Duration::from_secs(1)),
         ..PodFailure::default()
     };
-    node.counters.count_eviction(exceeded.signal);
+    node.counters.count_eviction(signal);
     node.fail_pod(&pod.uid().unwrap_or_default(), failure);
 }
 

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api_client::pod::is_pod_finished;
@@ -16,7 +16,7 @@ use csi::CsiManager;
 use devices::DeviceManager;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use kube_core::{Resource, ResourceExt};
-use local_volumes::LocalVolumes;
+use local_volumes::{LocalVolumes, VolumeCopyService};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -43,6 +43,8 @@ pub struct LocalNode {
     pub(crate) network: Arc<dyn PodNetwork>,
     pub(crate) sources: Arc<ApiObjectSources>,
     pub(crate) local_volumes: LocalVolumes,
+    /// Erases volume data to make room. It asks other nodes whether a copy is dispensable.
+    pub(crate) copy_service: Mutex<Weak<VolumeCopyService>>,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) devices: DeviceManager,
     pub(crate) recorder: EventRecorder,
@@ -120,6 +122,7 @@ impl LocalNode {
             )),
             devices: DeviceManager::new(&config.state_dir, config.devices.clone()),
             local_volumes: LocalVolumes::with_identity(&config.state_dir, config.volume_identity.clone()),
+            copy_service: Mutex::default(),
             pull_records: PullRecords::new(&config.state_dir),
             registry_outages: Mutex::default(),
             config: Arc::new(config),

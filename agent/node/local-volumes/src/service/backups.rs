@@ -36,7 +36,7 @@ impl BackedUpVolume {
     pub fn with_snapshot<T, E: From<LocalVolumeError>>(
         &self,
         changed_since: i64,
-        make_room: impl FnOnce(&Path, u64) -> bool,
+        make_room: impl FnOnce(&Path, sys::DiskUsage) -> bool,
         read: impl FnOnce(&DirectorySnapshot) -> Result<T, E>,
     ) -> Result<T, E> {
         let (volumes, volume) = (&self.service.volumes, &self.volume);
@@ -52,10 +52,13 @@ impl BackedUpVolume {
         let (scratch, lock) = (files.new_scratch_directory(), files.guards.transfer.lock());
         volumes.directories.check_directory(&path)?;
         volumes.with_keeper(volume, &path, |keeper| keeper.check_use(volume.placement.epoch))?;
-        let pods =
-            PodsOfVolume { freezer: &self.service.freezer, directories: &volumes.directories, path: &path };
+        let pods = PodsOfVolume {
+            freezer: &self.service.freezer,
+            directories: &volumes.directories,
+            paths: vec![&path],
+        };
         // In the volume itself, statvfs would report the size limit.
-        let make_room = |bytes| make_room(path.parent().unwrap_or(&path), bytes);
+        let make_room = |usage| make_room(path.parent().unwrap_or(&path), usage);
         let snapshot = DirectorySnapshot::take(&path, &scratch.path, changed_since, make_room, &pods);
         drop(lock);
         // The claim can have been deleted while its files were read.

@@ -7,28 +7,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disk_space::SpaceNeed;
 use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use volume_copy::{
-    CopyChannel, CopyOrigin, CopyStatistics, CopyStore, PeerRequest, answer_comparison, receive_copy,
-    receive_last_changes, send_copy, send_last_changes, send_watched_copy,
+    CopyChannel, CopyOrigin, CopyStatistics, PeerRequest, answer_comparison, receive_copy,
+    receive_last_changes, send_last_changes, send_watched_copy,
 };
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
 
+use super::copy_space::make_room_for_copy;
 use super::{VolumeCopyService, run_in_background, spawn_task};
 use crate::error::LocalVolumeError;
 use crate::pause::PodsOfVolume;
 use crate::quota;
 use crate::storage::{history_of_copy, origin_of_copy};
-use crate::usage::measure_directory;
+use crate::usage::{DirectoryUsage, measure_directory};
 
 /// A node can read a large unchanged file for this long without sending. The connection notices lost nodes sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
-const MAX_INCOMING_COPIES: usize = 16;
+/// The volumes of a pod need their connections at the same time, so a low limit would make them wait for each other.
+const MAX_INCOMING_COPIES: usize = 256;
 
 pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
@@ -84,36 +85,34 @@ fn refuse_on_error<T>(
     result
 }
 
-/// The transfer continues without the room, because an unchanged copy needs none. The receiver reports a full disk.
-fn make_room_for_copy(store: &CopyStore, origin: &CopyOrigin) {
-    let Some(disk) = store.path().ancestors().find(|path| path.is_dir()) else { return };
-    if disk_space::measure_spare_bytes(disk).is_ok_and(|bytes| bytes >= origin.source_bytes) {
-        return;
-    }
-    // The copy of another directory stays until all files have been sent again.
-    let is_reused =
-        store.read_info().ok().flatten().is_none_or(|info| info.origin.directory_id == origin.directory_id);
-    let reused_bytes = if is_reused { sys::measure_disk_usage(&[store.path().to_owned()]).bytes } else { 0 };
-    let need = SpaceNeed::Known(origin.source_bytes.saturating_sub(reused_bytes).max(1));
-    if let Err(error) = disk_space::make_room_blocking(disk, need) {
-        tracing::debug!(volume = origin.volume, %error, "cannot make room for copy");
-    }
+pub(super) fn log_copy(volume: &LocalVolume, node: &str, statistics: &CopyStatistics, duration: Duration) {
+    let (bytes, files) = (statistics.transferred_bytes, statistics.visited_files);
+    let (pause_ms, took_ms) = (statistics.pause.as_millis(), duration.as_millis());
+    tracing::debug!(volume = volume.name, node, bytes, files, pause_ms, took_ms, "copied volume");
 }
 
 impl VolumeCopyService {
+    /// The channel fails when the returned task is dropped.
+    pub(super) async fn open_channel(
+        &self,
+        node: &str,
+    ) -> Result<(CopyChannel, AbortOnDropHandle<()>), LocalVolumeError> {
+        let stream = self.peers.connect(node).await;
+        let stream = stream.map_err(|source| LocalVolumeError::Connect { node: node.to_owned(), source })?;
+        relay_to_thread(stream).map_err(LocalVolumeError::Start)
+    }
+
     /// Runs `run` in a thread. Dropping the future closes the channel.
     pub(super) async fn run_with_channel<T: Send + 'static>(
         &self,
         node: &str,
         run: impl FnOnce(CopyChannel) -> Result<T, LocalVolumeError> + Send + 'static,
     ) -> Result<T, LocalVolumeError> {
-        let stream = self.peers.connect(node).await;
-        let stream = stream.map_err(|source| LocalVolumeError::Connect { node: node.to_owned(), source })?;
-        let (channel, _relay) = relay_to_thread(stream).map_err(LocalVolumeError::Start)?;
+        let (channel, _relay) = self.open_channel(node).await?;
         run_in_background(move || run(channel)).await
     }
 
-    /// Returns the history of the copy.
+    /// Sends a copy for a move, and returns the history of that copy.
     pub(super) async fn send_volume(
         self: &Arc<Self>,
         volume: &LocalVolume,
@@ -123,11 +122,33 @@ impl VolumeCopyService {
         let (service, own_volume, started_at) = (self.clone(), volume.clone(), Instant::now());
         let send = move |channel| service.send_files(&own_volume, purpose, channel);
         let (history, statistics) = self.run_with_channel(node, send).await?;
-        let (bytes, pause_ms, took_ms) =
-            (statistics.transferred_bytes, statistics.pause.as_millis(), started_at.elapsed().as_millis());
-        let files = statistics.visited_files;
-        tracing::debug!(volume = volume.name, node, bytes, files, pause_ms, took_ms, "copied volume");
+        log_copy(volume, node, &statistics, started_at.elapsed());
         Ok(history)
+    }
+
+    /// Gives the next copy its history. The caller holds the volume's transfer lock.
+    pub(super) fn begin_sending(
+        &self,
+        volume: &LocalVolume,
+        path: &Path,
+        purpose: CopyPurpose,
+    ) -> Result<(DataHistory, CopyOrigin), LocalVolumeError> {
+        let (volumes, is_last) = (&self.volumes, purpose == CopyPurpose::Handover);
+        volumes.directories.check_directory(path)?;
+        let history = volumes.with_keeper(volume, path, |keeper| keeper.begin_copy(volume, is_last))?;
+        // The versions from an earlier move are obsolete: that move can no longer delete a directory with a new history.
+        volumes.files(volume, path).discard_sent_versions()?;
+        let mut origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
+        origin.is_optional = volume.has_default_copy && volume.allows_regular_copies();
+        // The measurement reads the whole tree, so a requested copy has one only after a failure.
+        if matches!(purpose, CopyPurpose::Move | CopyPurpose::FirstUpdate)
+            || origin.is_optional
+            || (!is_last && self.copy_problems.lock().contains_key(&volume.name))
+        {
+            let used = measure_directory(path).map(DirectoryUsage::used).unwrap_or_default();
+            (origin.source_bytes, origin.source_inodes) = (used.bytes, used.inodes);
+        }
+        Ok((history, origin))
     }
 
     fn send_files(
@@ -140,23 +161,14 @@ impl VolumeCopyService {
         let (files, is_last) = (volumes.files(volume, &path), purpose == CopyPurpose::Handover);
         files.guards.wait_for_deletion();
         let _lock = files.guards.transfer.lock();
-        volumes.directories.check_directory(&path)?;
-        let history = volumes.with_keeper(volume, &path, |keeper| keeper.begin_copy(volume, is_last))?;
-        // The versions from an earlier move are obsolete: that move can no longer delete a directory with a new history.
-        files.discard_sent_versions()?;
-        let mut origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
-        // The measurement reads the whole tree, so a regular copy has one only after a failure.
-        if matches!(purpose, CopyPurpose::Move | CopyPurpose::FirstUpdate)
-            || (!is_last && self.copy_problems.lock().contains_key(&volume.name))
-        {
-            origin.source_bytes = measure_directory(&path).map_or(0, |usage| usage.bytes.used);
-        }
-        let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
+        let (history, origin) = self.begin_sending(volume, &path, purpose)?;
+        let pods =
+            PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, paths: vec![&path] };
         let (copy, _scratch) =
             files.guards.with_move(volume, |state| state.watched.take()).filter(|_| is_last).unzip();
         let statistics = if is_last {
             send_last_changes(&path, origin, copy, channel, &pods, &files.sent_versions_path())?
-        } else if matches!(purpose, CopyPurpose::Move | CopyPurpose::Repair) {
+        } else {
             let (scratch, verifies_first) = (files.new_scratch_directory(), purpose == CopyPurpose::Repair);
             let (statistics, copy) = send_watched_copy(
                 &path,
@@ -168,8 +180,6 @@ impl VolumeCopyService {
             )?;
             files.guards.with_move(volume, |state| state.watched.replace((copy?, scratch)));
             statistics
-        } else {
-            send_copy(&path, origin, false, channel, &pods)?
         };
         Ok((history, statistics))
     }
@@ -239,7 +249,8 @@ impl VolumeCopyService {
             PeerRequest::Copy { .. } => {
                 volume.placement.node == peer && volume.expected_receiver() == Some(own_name)
             }
-            PeerRequest::Describe(_) => volume.placement.node == peer,
+            // The node of a copy asks before it deletes that copy. Only a member gets this far, and each member can list volumes.
+            PeerRequest::Describe(_) => volume.placement.node == peer || volume.placement.node == own_name,
             PeerRequest::Compare(_) => {
                 volume.placement.node == own_name
                     && volume.transfer.as_ref().is_some_and(|transfer| transfer.step == TransferStep::Release)
@@ -257,7 +268,9 @@ impl VolumeCopyService {
         channel: &mut CopyChannel,
     ) -> Result<(), LocalVolumeError> {
         match request {
-            PeerRequest::Copy { origin, verifies_first, base } => {
+            PeerRequest::Copy { mut origin, verifies_first, base } => {
+                // The sender can be a node that is not trusted to decide what this node erases.
+                origin.is_optional = volume.has_default_copy && volume.allows_regular_copies();
                 let guards = self.volumes.guards(&volume.name);
                 let _lock = guards.transfer.lock();
                 self.forget_step_built_from_copy(&volume.name);
@@ -266,10 +279,10 @@ impl VolumeCopyService {
                         keeper.accept_copy(&history_of_copy(&origin)).map(|()| keeper.storage.copy_store())
                     })
                 });
+                let store = store.and_then(|store| make_room_for_copy(&store, &origin).map(|()| store));
                 let store = refuse_on_error(channel, store)?;
                 let (claim, node) = (volume.claim.clone(), volume.placement.node.clone());
-                make_room_for_copy(&store, &origin);
-                let origin = CopyOrigin { claim, node, source_bytes: 0, ..origin };
+                let origin = CopyOrigin { claim, node, source_bytes: 0, source_inodes: 0, ..origin };
                 match guards.with_move(volume, |state| state.prebuilt.take()).filter(|_| volume.is_stopped())
                 {
                     Some((mut prebuilt, scratch)) => {

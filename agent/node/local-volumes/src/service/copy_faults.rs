@@ -20,7 +20,7 @@ const MIN_FAULT_DELAY: Duration = Duration::from_secs(30);
 const MAX_FAULT_DELAY: Duration = Duration::from_secs(600);
 /// A copy of a large volume takes long on a Pi.
 const MIN_OVERDUE_DELAY: Duration = Duration::from_secs(3600);
-/// How often a damaged copy is checked for its repair.
+/// How often a damaged or missing copy is checked for its repair.
 const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 const CLAIM_KIND: &str = "PersistentVolumeClaim";
 const CHOOSE_NODE: &str = "To use another node, name it in the claim's annotation bramble.io/copy-node";
@@ -35,6 +35,8 @@ pub(super) enum CopyFault<'a> {
         is_postponed: bool,
     },
     Damaged,
+    /// The node of a default copy has no complete copy.
+    Missing,
     /// The node cannot tell whether its directory has the newest data.
     Unconfirmed(&'a LocalVolumeError),
 }
@@ -46,6 +48,7 @@ impl CopyFault<'_> {
         match self {
             Self::NoNode | Self::Unconfirmed(_) => MIN_FAULT_DELAY,
             Self::Failed(_) => interval.clamp(MIN_FAULT_DELAY, MAX_FAULT_DELAY),
+            Self::Missing => MAX_FAULT_DELAY,
             Self::Overdue => interval.max(MIN_OVERDUE_DELAY),
             Self::ShortInterval { .. } | Self::Damaged => Duration::ZERO,
         }
@@ -56,6 +59,12 @@ impl CopyFault<'_> {
         let (claim, node) = (&volume.claim, volume.copy_node.as_deref().unwrap_or_default());
         let ((namespace, name), own_node) = (claim.split_once('/')?, &volume.placement.node);
         let correct_claim = |remedy: Remedy, text| remedy.correct_object(text, CLAIM_KIND, namespace, name);
+        if volume.has_default_copy && matches!(self, Self::Failed(_) | Self::Overdue | Self::Missing) {
+            // The list of problems joins these faults, and leaves out the claims that have a backup.
+            let fault = ObjectFault::new(ProblemKind::VolumesUnprotected, CLAIM_KIND, namespace, name);
+            let explanation = format!("The volume {claim} has no current copy.");
+            return Some(fault.with_explanation(explanation).with_update_impact(UpdateImpact::Harmless));
+        }
         let list_volumes = |text| Remedy::new().inspect(text, "kube-config volume list");
         let risk = format!("If {own_node} fails, the changes since the last copy are lost.");
         let (kind, explanation, remedy) = match self {
@@ -84,7 +93,7 @@ impl CopyFault<'_> {
                 format!("The copies of the volume {claim} to {node} fail. {risk}"),
                 correct_claim(list_volumes("See the cause"), CHOOSE_NODE),
             ),
-            Self::Overdue => (
+            Self::Overdue | Self::Missing => (
                 ProblemKind::CopyOverdue,
                 format!(
                     "The copy of the volume {claim} to {node} is overdue, because it takes very long. {risk}"
@@ -97,9 +106,13 @@ impl CopyFault<'_> {
             Self::ShortInterval { sustainable_interval, is_postponed } => (
                 ProblemKind::CopyOverdue,
                 match is_postponed {
+                    true if volume.recover_after.is_some() => format!(
+                        "The volume {claim} is copied less often than its interval asks, because its copies would load \
+                         the cards too much. An automatic recovery refuses a copy that is older than three intervals."
+                    ),
                     true => format!(
-                        "The volume {claim} is copied less often than its interval asks, because copies may take only a \
-                         tenth of the time of {own_node}. {risk}"
+                        "The volume {claim} is copied less often than its interval asks, because its copies would load \
+                         the cards too much. {risk}"
                     ),
                     false => format!(
                         "The copies of the volume {claim} take more than a tenth of the time of {own_node}. They are not \
@@ -136,8 +149,13 @@ impl CopyFault<'_> {
             _ => String::new(),
         };
         let fault = ObjectFault::new(kind, CLAIM_KIND, namespace, name);
-        // These copies succeed, and an update that waited for them to become faster would never start.
-        let fault = if matches!(self, Self::ShortInterval { .. }) {
+        // Slow copies succeed, and an update that waited for them to become faster would never start.
+        let is_harmless = match self {
+            Self::ShortInterval { .. } => true,
+            Self::Unconfirmed(_) => false,
+            _ => volume.has_default_copy,
+        };
+        let fault = if is_harmless {
             fault.with_update_impact(UpdateImpact::Harmless)
         } else {
             fault.blocking_updates()
@@ -162,12 +180,17 @@ impl VolumeCopyService {
     /// Runs on the node that has the copy.
     pub(super) async fn report_damage_of_copy(self: Arc<Self>, volume: LocalVolume) {
         let (mut reporter, mut found_damage) = (None, self.found_damage.subscribe());
-        let count_damaged_files = |service: &Self, volume: &LocalVolume, path: &Path| {
-            Ok(service.volumes.files(volume, path).copy_store().read_health()?.damaged_files)
+        let find_fault = |service: &Self, volume: &LocalVolume, path: &Path| {
+            let store = service.volumes.files(volume, path).copy_store();
+            Ok(if volume.has_default_copy && matches!(store.read_info(), Ok(None)) {
+                Some(CopyFault::Missing)
+            } else {
+                (store.read_health()?.damaged_files > 0).then_some(CopyFault::Damaged)
+            })
         };
         loop {
-            if self.run_on_files(&volume, count_damaged_files).await.is_ok_and(|count| count > 0) {
-                self.report_fault(&mut reporter, &volume, &CopyFault::Damaged);
+            if let Ok(Some(fault)) = self.run_on_files(&volume, find_fault).await {
+                self.report_fault(&mut reporter, &volume, &fault);
                 tokio::time::sleep(REPAIR_CHECK_INTERVAL).await;
             } else {
                 reporter = None;
@@ -261,5 +284,10 @@ mod tests {
         );
         assert_eq!(CopyFault::Failed(&error).delay(&volume), MAX_FAULT_DELAY);
         assert_eq!(CopyFault::NoNode.describe(&LocalVolume::from_name("pvc-1")), None);
+
+        let volume = LocalVolume { has_default_copy: true, ..volume };
+        for fault in [CopyFault::Failed(&error), CopyFault::Overdue, CopyFault::Damaged] {
+            assert_eq!(fault.describe(&volume).unwrap().update_impact, UpdateImpact::Harmless);
+        }
     }
 }

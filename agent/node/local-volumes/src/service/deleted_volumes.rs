@@ -54,7 +54,9 @@ fn describe_earlier_data(claim: &PersistentVolumeClaim, deleted: &[StoredVolume]
             RemedyCommand::new("kube-config volume erase").arg(&claim),
         );
     let fault = ObjectFault::new(ProblemKind::EarlierDataExists, "PersistentVolumeClaim", &namespace, &name);
-    Some(fault.with_explanation(explanation).with_remedy(remedy).with_update_impact(UpdateImpact::Harmless))
+    // The problem also ends when the data is erased, which must not be announced as a repair.
+    let fault = fault.with_update_impact(UpdateImpact::Harmless).expiring_if(true);
+    Some(fault.with_explanation(explanation).with_remedy(remedy))
 }
 
 impl VolumeCopyService {

@@ -16,15 +16,15 @@ impl VolumeCopyService {
         &self,
         path: &Path,
         changed_since: i64,
-        make_room: impl FnOnce(&Path, u64) -> bool,
+        make_room: impl FnOnce(&Path, sys::DiskUsage) -> bool,
         read: impl FnOnce(&DirectorySnapshot) -> Result<T, E>,
     ) -> Result<T, E> {
         let directories = &self.volumes.directories;
         let scratch = directories.state_dir.join(SCRATCH_DIR);
         sys::remove_tree(&scratch).map_err(file_error(&scratch))?;
         directories.check_directory(path)?;
-        let pods = PodsOfVolume { freezer: &self.freezer, directories, path };
-        let make_room = |bytes| make_room(&directories.state_dir, bytes);
+        let pods = PodsOfVolume { freezer: &self.freezer, directories, paths: vec![path] };
+        let make_room = |usage| make_room(&directories.state_dir, usage);
         let result = DirectorySnapshot::take(path, &scratch, changed_since, make_room, &pods)
             .map_err(|error| LocalVolumeError::Copy(error).into())
             .and_then(|snapshot| read(&snapshot));

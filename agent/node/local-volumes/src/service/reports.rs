@@ -32,7 +32,8 @@ pub(super) async fn serve_stored_volumes(
     Json(sys::run_blocking(list).await)
 }
 
-fn find_last_change(directory: &Path) -> Option<u64> {
+/// Returns the newest modification time, in seconds since 1970.
+pub(super) fn find_last_change(directory: &Path) -> Option<u64> {
     let mut last_change = 0;
     let walk = SourceTree::open(directory).ok()?.walk(|entry| {
         last_change = entry.status.stx_mtime.tv_sec.max(last_change);

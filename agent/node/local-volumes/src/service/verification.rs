@@ -12,7 +12,6 @@ use sys::format_error_chain;
 use volume_copy::{CopyStore, CopyVerifier};
 use volume_rules::{LocalVolume, StepReport, StoredVolumeKind, TransferProgress};
 
-use super::connections::CopyPurpose;
 use super::running_tasks::{TaskIdentity, TaskSlot};
 use super::{VolumeCopyService, run_in_background};
 use crate::error::LocalVolumeError;
@@ -35,9 +34,7 @@ impl VolumeCopyService {
     async fn verify_on_request(self: Arc<Self>, name: String) -> Result<StepReport, LocalVolumeError> {
         let (_, volume) = self.read_volume(&name).await?;
         if volume.placement.node == self.volumes.node_name() {
-            let node = volume.expected_receiver().filter(|_| volume.allows_regular_copies());
-            self.send_volume(&volume, node.ok_or(LocalVolumeError::NotAssigned)?, CopyPurpose::Update)
-                .await?;
+            self.copy_now(&name).await?;
         } else {
             let find_store = |service: &Self, volume: &LocalVolume, path: &std::path::Path| {
                 Ok(service.volumes.files(volume, path).copy_store())

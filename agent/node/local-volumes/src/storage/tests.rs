@@ -7,7 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
-use volume_copy::{CopyChannel, PeerRequest, VolumeWriters, receive_copy, receive_last_changes, send_copy};
+use volume_copy::{
+    CopyChannel, PeerRequest, StartedCopy, VolumeWriters, receive_copy, receive_last_changes, send_copies,
+};
 use volume_rules::{TransferredVolume, VolumeKeeper, VolumePlacement, VolumeRefusal, VolumeTransfer};
 
 use super::*;
@@ -87,7 +89,10 @@ impl TestNode {
             result.unwrap_or_else(|| receive_copy(&store, origin, false, &mut channel)).unwrap();
         });
         let origin = origin_of_copy("pvc-1", &history, false);
-        send_copy(&self.directory, origin, false, CopyChannel::new(sending_end), &NoWriters)?;
+        send_copies(
+            vec![StartedCopy::begin(&self.directory, origin, false, CopyChannel::new(sending_end))?],
+            &NoWriters,
+        )?;
         receiver.join().unwrap();
         Ok(())
     }

@@ -117,6 +117,9 @@ problem_kinds! {
 
     // Volumes
     VolumeFillsUp = "VolumeFillsUp", AtRisk, NO_COMMAND;
+    VolumeExceedsClaim = "VolumeExceedsClaim", Down, COMMAND;
+    VolumeErased = "VolumeErased", AtRisk, NO_COMMAND;
+    VolumesUnprotected = "VolumesUnprotected", AtRisk, COMMAND;
     ClaimUnbound = "Unbound", Down, COMMAND;
     CopyDamaged = "CopyDamaged", AtRisk, COMMAND;
     CopyFailed = "CopyFailed", AtRisk, NO_COMMAND;

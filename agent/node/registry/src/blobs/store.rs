@@ -224,7 +224,7 @@ impl BlobUpload {
     }
 
     async fn make_room(&self, bytes: u64) -> Result<(), BlobStoreError> {
-        Ok(disk_space::make_room(&self.store.dir, SpaceNeed::Known(bytes)).await?)
+        Ok(disk_space::make_room(&self.store.dir, SpaceNeed::Known(disk_space::one_file(bytes))).await?)
     }
 
     /// Appends the parts of a stream. If it fails, what was received before may be appended.

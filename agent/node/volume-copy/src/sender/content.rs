@@ -49,6 +49,7 @@ pub(super) struct ContentSender {
     /// Set while the writers are paused.
     pub pause_deadline: Option<Instant>,
     pub seed: u64,
+    pub changed_bytes: u64,
     /// By inode and segment.
     cached_segments: HashMap<(u64, u64), SegmentHashes>,
     cached_hash_count: usize,
@@ -65,6 +66,7 @@ impl ContentSender {
             channel,
             pause_deadline: None,
             seed: rand::random(),
+            changed_bytes: 0,
             cached_segments: HashMap::new(),
             cached_hash_count: 0,
             tracker: WriteTracker::new(root),
@@ -204,6 +206,7 @@ impl ContentSender {
                 segment.hashes.resize(position + 1, segment.remainder);
             }
             segment.hashes[position] = hash;
+            self.changed_bytes += BLOCK_BYTES as u64;
             let data = if hash == ZERO_BLOCK_HASH { Vec::new() } else { block[..length].to_vec() };
             self.send_request(SenderRequest::WriteBlock(BlockData { id, index, data }))?;
         }

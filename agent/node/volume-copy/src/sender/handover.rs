@@ -29,7 +29,7 @@ impl WatchedCopy {
     }
 }
 
-/// Sends a copy like [`super::send_copy`], and begins to watch the directory for [`send_last_changes`] if the node can do
+/// Sends a copy like [`super::send_copies`], and begins to watch the directory for [`send_last_changes`] if the node can do
 /// that. Writes 16 bytes for each file to `versions_path`. `origin` has to be final, and have a new history.
 pub fn send_watched_copy(
     directory: &Path,

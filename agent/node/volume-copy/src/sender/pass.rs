@@ -1,5 +1,6 @@
 //! One pass over the tree: finds the inodes that the receiver lacks or has in another version, and sends them.
 
+use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -8,6 +9,7 @@ use prost::Message;
 use rustix::fs::{FileType, Statx};
 
 use super::content::{ContentSender, FileHistory};
+use super::direct_io::{MAX_DIRECT_WRITE_TIME, list_directly_opened_inodes};
 use super::known_inodes::KnownInodes;
 use super::versions::version_of;
 use crate::error::{Result, file_error};
@@ -56,8 +58,11 @@ pub(super) struct TreeSender {
     /// The inodes in each directory that the receiver has.
     children: HashMap<u64, Box<[u64]>>,
     pub left_out: HashSet<PathBuf>,
+    /// Read at most once in each pass.
+    direct_inodes: OnceCell<HashSet<u64>>,
     is_first_pass: bool,
     pub visited_files: u64,
+    pub has_previous_copy: bool,
 }
 
 /// The distance between a file's last change and `time`. It is also positive after the clock was set back.
@@ -79,8 +84,10 @@ impl TreeSender {
             inodes,
             children,
             left_out: HashSet::new(),
+            direct_inodes: OnceCell::new(),
             is_first_pass: true,
             visited_files: 0,
+            has_previous_copy: false,
         })
     }
 
@@ -92,6 +99,7 @@ impl TreeSender {
         while !numbers.is_empty() {
             for &[inode, version] in numbers.as_chunks::<2>().0 {
                 self.inodes.versions.insert(inode, version);
+                self.has_previous_copy |= version != UNSETTLED_VERSION;
             }
             numbers = self.content.channel.read_reply()?;
         }
@@ -116,6 +124,7 @@ impl TreeSender {
         } else if kind == PassKind::Active {
             self.inodes.activate_logged_changes();
         }
+        self.direct_inodes.take();
         let mut result = PassResult::default();
         let mut directories = vec![(PathBuf::from("."), self.root)];
         while let Some((path, id)) = directories.pop() {
@@ -232,11 +241,20 @@ impl TreeSender {
         Ok(true)
     }
 
+    /// Direct I/O writes whole sectors, which rules out most files without a look at the processes.
+    fn may_have_pending_write(&self, status: &Statx, age: Duration) -> bool {
+        age < MAX_DIRECT_WRITE_TIME
+            && file_type(status) == FileType::RegularFile
+            && status.stx_size.is_multiple_of(512)
+            && self.direct_inodes.get_or_init(list_directly_opened_inodes).contains(&status.stx_ino)
+    }
+
     fn send_inode(&mut self, entry: &TreeEntry, size: u64, opened_at: SystemTime, path: &Path) -> Result<()> {
         let status = &entry.status;
         let tick = if status.stx_ctime.tv_nsec == 0 { COARSE_CLOCK_TICK } else { CLOCK_TICK };
         // During a pause, pages stay dirty, and a program that has mapped them can change them without a new ctime.
-        let is_settled = !self.content.is_paused() && time_since_change(status, opened_at) > tick;
+        let age = time_since_change(status, opened_at);
+        let is_settled = !self.content.is_paused() && age > tick && !self.may_have_pending_write(status, age);
         let inode = Inode {
             id: status.stx_ino,
             version: if is_settled { version_of(status) } else { UNSETTLED_VERSION },

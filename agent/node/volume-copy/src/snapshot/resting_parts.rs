@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FileType, Statx};
+use sys::DiskUsage;
 
 use crate::sender::version_of;
 use crate::tree::{SourceTree, file_type, join_name};
@@ -29,6 +30,7 @@ pub(super) struct RestingPart {
 #[derive(Clone, Copy)]
 struct SubtreeSummary {
     bytes: u64,
+    inodes: u64,
     /// The sum of the versions of all files. `None` if a file has changed recently.
     version: Option<u64>,
 }
@@ -45,13 +47,14 @@ impl RestingPart {
 pub(super) fn find_resting_parts(
     tree: &SourceTree,
     changed_since: i64,
-) -> io::Result<(Vec<RestingPart>, u64)> {
+) -> io::Result<(Vec<RestingPart>, DiskUsage)> {
     let mut parts = Vec::new();
     let summary = survey_subtree(tree, Path::new("."), &tree.root_status()?, changed_since, &mut parts)?;
     parts.sort_by_key(|part| Reverse(part.summary.bytes));
     parts.truncate(MAX_PARTS);
     let resting_bytes: u64 = parts.iter().map(|part| part.summary.bytes).sum();
-    Ok((parts, summary.bytes - resting_bytes))
+    let resting_inodes: u64 = parts.iter().map(|part| part.summary.inodes).sum();
+    Ok((parts, DiskUsage { bytes: summary.bytes - resting_bytes, inodes: summary.inodes - resting_inodes }))
 }
 
 fn survey_subtree(
@@ -63,6 +66,7 @@ fn survey_subtree(
 ) -> io::Result<SubtreeSummary> {
     let mut summary = SubtreeSummary {
         bytes: status.stx_blocks * 512 + BYTES_PER_FILE,
+        inodes: 1,
         version: (status.stx_ctime.tv_sec < changed_since).then(|| version_of(status)),
     };
     let (is_directory, earlier_parts) = (file_type(status) == FileType::Directory, parts.len());
@@ -74,6 +78,7 @@ fn survey_subtree(
             let child =
                 survey_subtree(tree, &join_name(path, name.to_bytes()), &status, changed_since, parts)?;
             summary.bytes += child.bytes;
+            summary.inodes += child.inodes;
             summary.version =
                 summary.version.zip(child.version).map(|(sum, version)| sum.wrapping_add(version));
         }

@@ -58,7 +58,7 @@ fn each_change_of_a_resting_part_is_noticed() {
             source,
             &directory.path().join("scratch"),
             changed_since,
-            |bytes| bytes <= 1 << 20,
+            |usage| usage.bytes <= 1 << 20,
             writers,
         )
         .unwrap();
@@ -98,7 +98,7 @@ mod as_root {
                 source,
                 &scratch,
                 changed_since,
-                |bytes| bytes <= 1 << 20,
+                |usage| usage.bytes <= 1 << 20,
                 &fixture.writers,
             )
             .unwrap()

@@ -181,6 +181,8 @@ pub(super) enum NodeError {
     Unreachable,
     #[error("the disk is full")]
     DiskFull,
+    #[error("the disk has failed")]
+    DiskFailed,
     #[error("the volume does not have this node or task in the API")]
     NotAssigned,
 }
@@ -191,6 +193,7 @@ pub(super) struct SimulatedStorage<'a> {
     pub remaining_writes: &'a Cell<Option<u32>>,
     pub last_id: &'a Cell<u64>,
     pub is_full: bool,
+    pub has_failed: bool,
     pub is_used_by_pod: bool,
 }
 
@@ -198,6 +201,9 @@ impl SimulatedStorage<'_> {
     fn write(&self, change: impl FnOnce(&mut VolumeDisk)) -> Result<(), NodeError> {
         if self.remaining_writes.get() == Some(0) {
             return Err(NodeError::Unreachable);
+        }
+        if self.has_failed {
+            return Err(NodeError::DiskFailed);
         }
         self.remaining_writes.update(|count| count.map(|count| count - 1));
         change(&mut self.disk.borrow_mut());
@@ -320,6 +326,15 @@ impl VolumeStorage for SimulatedStorage<'_> {
 
     fn delete_directory(&self) -> Result<(), NodeError> {
         self.write(|disk| disk.directory = None)
+    }
+
+    fn identify_unwritable_directory(&self, error: &NodeError) -> Option<u64> {
+        self.disk
+            .borrow()
+            .directory
+            .as_ref()
+            .filter(|_| matches!(error, NodeError::DiskFailed))
+            .map(|files| files.id)
     }
 
     fn new_generation_id(&self) -> u64 {

@@ -25,6 +25,10 @@ impl TransferCluster for LeaderCache<'_> {
         self.simulation.not_ready_since[node_index(node)].is_none()
     }
 
+    fn has_failed_disk(&self, node: &str) -> bool {
+        self.simulation.nodes[node_index(node)].has_failed_disk
+    }
+
     fn list_application(&self, _: &LocalVolume) -> Vec<LocalVolume> {
         self.state.volumes.iter().map(|(volume, _)| volume.clone()).collect()
     }
@@ -176,7 +180,11 @@ impl Simulation {
                 data
             }
             Err(RecoveryError::SilentNode(_)) => return,
-            _ if !choices.is_empty() => choices[self.choose(choices.len())],
+            _ if !choices.is_empty() => {
+                // `recover_from` takes the next ID.
+                self.confirmed_choices.insert((self.last_id.get() + 1).to_string());
+                choices[self.choose(choices.len())]
+            }
             _ if survey.silent_nodes.is_empty() && self.nodes[node].disks[index].directory.is_none() => {
                 self.create_empty_directory(node, index);
                 self.continue_with(index, &self.nodes[node].disks[index].directory.clone().unwrap());

@@ -18,6 +18,8 @@ pub(super) struct SimulatedNode {
     pub is_off: bool,
     pub is_disconnected: bool,
     pub is_full: bool,
+    /// The disk can be read, and refuses all writes.
+    pub has_failed_disk: bool,
     pub remaining_writes: Cell<Option<u32>>,
     pub memory: NodeMemory,
 }
@@ -57,6 +59,7 @@ impl Simulation {
             remaining_writes: &own.remaining_writes,
             last_id: &self.last_id,
             is_full: own.is_full,
+            has_failed: own.has_failed_disk,
             is_used_by_pod: own.linked_pod.is_some(),
         };
         let snapshots = &mut own.memory.snapshots[volume];
@@ -99,7 +102,11 @@ impl Simulation {
             (self.nodes[node].linked_pod, self.nodes[node].memory.is_pod_running) = (None, false);
             self.pod.take_if(|pod| pod.node == Some(node) && pod.is_deleted);
         } else if self.nodes[node].memory.is_pod_running {
-            (0..2).for_each(|volume| self.write_to_volume(node, volume));
+            if !self.nodes[node].has_failed_disk {
+                (0..2).for_each(|volume| self.write_to_volume(node, volume));
+            }
+        } else if self.nodes[node].has_failed_disk {
+            // No container starts on such a disk.
         } else if is_connected {
             self.nodes[node].memory.is_pod_running = self.start_pod(node, wanted_pod).is_ok();
         } else if linked_pod.is_some() {
@@ -306,11 +313,13 @@ impl Simulation {
             return;
         };
         let old_node = node_index(&volume.transferred().unwrap().from.node);
+        self.check_named_loss(index, volume, transfer, &directory);
         if transfer.kind == TransferKind::Move {
             let old_directory = self.nodes[old_node].disks[index].directory.as_ref();
             let moved = old_directory.filter(|files| files.id == self.lines[index].directory);
             let lost = moved.map_or(0, Files::intact) & !directory.writes;
             assert!(lost == 0, "invariant 1: a move has lost the writes {lost:#x}");
+            self.counts.moves_from_failed_disks += usize::from(self.nodes[old_node].has_failed_disk);
         } else {
             self.counts.recoveries += 1;
             self.counts.former_copies +=

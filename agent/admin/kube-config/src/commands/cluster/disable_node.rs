@@ -21,7 +21,8 @@ pub(crate) async fn run(
             "With --force, local volumes stay on this node's disk. Their pods cannot run elsewhere, unless they \
              continue from a copy, without the latest changes."
         } else {
-            "Local volumes move to another node first."
+            "Local volumes move to another node first. The volumes that you have created by hand, and the copies of other \
+             nodes' volumes, stay on this node's disk."
         };
         confirm_destruction(confirmation, &format!("{loss}\n{volumes}"))?;
         if confirmation == Confirmation::Given {

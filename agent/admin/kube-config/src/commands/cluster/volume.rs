@@ -135,8 +135,7 @@ fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
         }
         VolumeSubcommand::Recover { claim, copy_of: None, from: None, .. } => {
             return Some(format!(
-                "{claim} will continue with its newest copy, whose age `kube-config volume ls` shows. What was written \
-                 after that copy will be missing."
+                "{claim} will continue with its newest copy. What was written after that copy will be missing."
             ));
         }
         _ => return None,
@@ -144,6 +143,18 @@ fn describe_loss(command: &VolumeSubcommand) -> Option<String> {
     Some(format!(
         "{claim} will continue with {source}. If the claim has other files now, its pods restart without them, and those \
          files stay on their node until you delete them."
+    ))
+}
+
+/// Returns `None` for other commands than a recovery from the newest copy.
+async fn describe_copy_age(command: &VolumeSubcommand, socket: &Path) -> Option<String> {
+    let VolumeSubcommand::Recover { claim, copy_of: None, from: None, .. } = command else { return None };
+    let list: VolumeList = post_to_agent(socket, &VolumeQuery::List).await.ok()?;
+    let copy = list.volumes.into_iter().find(|volume| volume.claim == *claim)?.copy?;
+    Some(format!(
+        " The copy on {} is {} old.",
+        copy.node,
+        format_human_duration(copy.age_seconds?.cast_signed())
     ))
 }
 
@@ -173,7 +184,8 @@ pub(crate) async fn run(
         && confirmation != Confirmation::Given
         && !is_claim_without_volume(command, socket).await?
     {
-        confirm_destruction(confirmation, &loss)?;
+        let age = describe_copy_age(command, socket).await.unwrap_or_default();
+        confirm_destruction(confirmation, &format!("{loss}{age}"))?;
     }
     let request = match command {
         VolumeSubcommand::Undelete { claim, from } => {

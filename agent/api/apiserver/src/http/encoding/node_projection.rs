@@ -87,6 +87,7 @@ const VOLUME_FIELDS: &[&str] = &[
     "/spec/accessModes",
     "/spec/capacity",
     "/spec/claimRef",
+    "/spec/hostPath",
     "/spec/local",
     "/spec/nodeAffinity",
     "/spec/persistentVolumeReclaimPolicy",

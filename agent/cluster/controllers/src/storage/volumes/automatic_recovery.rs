@@ -8,6 +8,7 @@ use api_client::node::{failed_self_test, has_failed_disk, is_node_ready};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ResourceExt;
+use resources::rules::storage::storage_class_name;
 use serde_json::json;
 use volume_rules::{
     AutomaticRecovery, DueVolume, LocalVolume, RECOVER_AFTER_ANNOTATION, TransferCluster, TransferStep,
@@ -33,7 +34,9 @@ const RESCUE_ANNOTATION: &str = "bramble.io/rescued-after";
 fn time_until_recovery(volume: &LocalVolume, cluster: &CachedCluster<'_>) -> Option<Duration> {
     let (cx, node) = (cluster.0, &volume.placement.node);
     // A mistake in another setting must not prevent a recovery.
-    let limit = VolumeSettings::parse_recover_after(cluster.find_claim(&volume.name)?).ok()??;
+    let claim = cluster.find_claim(&volume.name)?;
+    let class = cx.cluster.storage_classes.get("", storage_class_name(claim));
+    let limit = VolumeSettings::parse_recover_after(claim, class, cx.config.volume_defaults).ok()??;
     let Some(object) = cx.cluster.nodes.get("", node) else { return Some(Duration::ZERO) };
     if has_failed_disk(object) {
         return Some((failing_since(object, cx)? + limit).saturating_duration_since(cx.now));

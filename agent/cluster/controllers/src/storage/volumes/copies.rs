@@ -1,5 +1,7 @@
 //! Tells the nodes which local volumes to copy, and where to. Continues their moves and recoveries.
 
+use std::time::Duration;
+
 use api_client::ApiEvent;
 use api_client::node::{has_failed_disk, is_node_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -9,8 +11,9 @@ use machine_monitor::{ObjectFault, ProblemKind, Remedy};
 use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, KEEP_DELETED_ANNOTATION, LocalVolume,
-    TRANSFER_ANNOTATION, VolumeSettings, choose_copy_node, list_setting_annotations,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, DEFAULT_COPY_INTERVAL_ANNOTATION,
+    KEEP_DELETED_ANNOTATION, LocalVolume, RECOVER_AFTER_ANNOTATION, TRANSFER_ANNOTATION, VolumeSettings,
+    choose_copy_node, has_opted_out, list_setting_annotations,
 };
 
 use super::automatic_recovery::recover_if_due;
@@ -21,6 +24,10 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::nodes::conditions::ready_condition;
+
+/// A default copy goes to another node when its node has not been ready for this long. An update takes less.
+const COPY_NODE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 pub(crate) static VOLUME_COPY_CONTROLLER: Controller = Controller {
     name: COMPONENT,
@@ -73,13 +80,9 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     let cluster = CachedCluster(cx);
     let claim = cluster.find_claim(name);
     let Some(cached) = cluster.find_cached_volume(name) else {
-        let warning = claim.and_then(|claim| {
-            let annotation = list_setting_annotations(claim).next()?;
-            let message =
-                format!("{annotation} applies only to volumes of the provisioner rancher.io/local-path");
-            Some(warn(claim, message))
-        });
-        return ReconcileOutcome::new(Vec::from_iter(warning));
+        let volume = cx.cluster.persistent_volumes.get("", name);
+        let write = volume.zip(claim).and_then(|(volume, claim)| reconcile_other_volume(volume, claim));
+        return ReconcileOutcome::new(Vec::from_iter(write));
     };
     let outcome =
         cached.volume.transfer.as_ref().map(|transfer| cluster.continue_transfer(&cached, transfer));
@@ -103,10 +106,11 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     };
     let class = cx.cluster.storage_classes.get("", storage_class_name(claim));
     // The copies continue if the class that has asked for them is deleted.
-    if class.is_none() && list_setting_annotations(claim).next().is_none() {
+    let has_own_interval = cached.object.annotations().contains_key(COPY_INTERVAL_ANNOTATION);
+    if class.is_none() && has_own_interval && list_setting_annotations(claim).next().is_none() {
         return outcome;
     }
-    let settings = VolumeSettings::parse(claim, class);
+    let settings = VolumeSettings::parse(claim, class, cx.config.volume_defaults);
     // Invalid settings keep the data, and a volume whose class is gone stays as it is.
     let is_erased = settings.as_ref().is_ok_and(|settings| settings.is_erased_with_claim);
     if class.is_some() && is_erased != cached.volume.is_erased_with_claim {
@@ -125,8 +129,25 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
             Some(error.to_string())
         }
     };
+    let wait = time_until_new_copy_node(&cached.volume, cx).filter(|time| !time.is_zero());
+    outcome.requeue_after = outcome.requeue_after.into_iter().chain(wait).min();
     outcome.writes.extend(warning.map(|message| warn(claim, message)));
     outcome
+}
+
+/// A volume that Bramble has not provisioned gets no copies. Nodes cannot read the annotations of claims, so the volume
+/// tells them whether its claim has opted out of the problem about unprotected data.
+fn reconcile_other_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<ApiWrite> {
+    let is_off = has_opted_out(&claim.metadata);
+    if is_off != has_opted_out(&volume.metadata) {
+        return Some(patch_volume(
+            volume,
+            json!({COPY_INTERVAL_ANNOTATION: is_off.then_some("off")}),
+            json!({}),
+        ));
+    }
+    let name = list_setting_annotations(claim).find(|name| !(is_off && *name == COPY_INTERVAL_ANNOTATION))?;
+    Some(warn(claim, format!("{name} applies only to volumes of the provisioner rancher.io/local-path")))
 }
 
 /// The volume's node reports the faults of copies, but does not see the settings of the claim.
@@ -156,22 +177,44 @@ fn apply_settings(
     cx: &ReconcileContext<'_>,
 ) -> Option<ApiWrite> {
     let copy_node = settings.copy_interval.and_then(|_| select_copy_node(volume, settings, cx));
-    ((settings.copy_interval, &copy_node) != (volume.copy_interval, &volume.copy_node)).then(|| {
-        let interval = settings.copy_interval.map(|interval| format!("{}s", interval.as_secs_f64()));
-        let annotations = json!({COPY_INTERVAL_ANNOTATION: interval, COPY_NODE_ANNOTATION: copy_node});
-        patch_volume(object, annotations, json!({}))
-    })
+    let format = |time: Option<Duration>| time.map(|time| format!("{}s", time.as_secs_f64()));
+    let (own_interval, default_interval) = match settings.uses_default_interval {
+        true => (None, format(settings.copy_interval).filter(|_| copy_node.is_some())),
+        false => (format(settings.copy_interval).or(Some("off".to_owned())), None),
+    };
+    let annotations = [
+        (COPY_INTERVAL_ANNOTATION, own_interval),
+        (DEFAULT_COPY_INTERVAL_ANNOTATION, default_interval),
+        (COPY_NODE_ANNOTATION, copy_node),
+        (RECOVER_AFTER_ANNOTATION, format(settings.recover_after)),
+    ];
+    let has_changed =
+        annotations.iter().any(|(name, value)| object.annotations().get(*name) != value.as_ref());
+    has_changed.then(|| patch_volume(object, annotations.into_iter().collect(), json!({})))
 }
 
 fn explain_unused_settings(volume: &LocalVolume, settings: &VolumeSettings) -> Option<String> {
     if let Some(name) = settings.unused_setting {
-        return Some(format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
+        return Some(format!(
+            "{name} has no effect, because the claim gets no copies: set {COPY_INTERVAL_ANNOTATION} to a duration"
+        ));
     }
     volume.lacks_copy_node()
         .then(|| "no other node that accepts pods can keep a copy; one that joined with --no-vote does so only if bramble.io/copy-node names it".to_owned())
 }
 
-/// A node that is only switched off keeps its task, because another one would need a complete copy.
+/// Returns `None` unless the node of a default copy is off, and the volume's own node can send another copy.
+fn time_until_new_copy_node(volume: &LocalVolume, cx: &ReconcileContext<'_>) -> Option<Duration> {
+    cx.cluster
+        .nodes
+        .get("", &volume.placement.node)
+        .filter(|node| volume.has_default_copy && is_node_ready(node))?;
+    let node = cx.cluster.nodes.get("", volume.copy_node.as_ref()?).filter(|node| !is_node_ready(node))?;
+    let time_off = cx.wall_time.duration_since(ready_condition(node)?.last_transition_time.as_ref()?.0);
+    Some(COPY_NODE_TIMEOUT.saturating_sub(time_off.try_into().unwrap_or_default()))
+}
+
+/// A node that is only switched off keeps a requested copy, because another node would need a complete copy.
 fn select_copy_node(
     volume: &LocalVolume,
     settings: &VolumeSettings,
@@ -182,6 +225,7 @@ fn select_copy_node(
     let mut current_node = current_node.filter(|node| *node != own_node);
     let working_node =
         current_node.clone().filter(|node| !cx.cluster.nodes.get("", node).is_some_and(has_failed_disk));
+    let working_node = working_node.filter(|_| time_until_new_copy_node(volume, cx) != Some(Duration::ZERO));
     if let Some(node) = settings.copy_node.iter().chain(working_node).find(|node| *node != own_node) {
         return Some(node.clone());
     }

@@ -165,7 +165,7 @@ impl CreateLocalVolume {
     fn complete_volume(&self, config_map: Option<&ConfigMap>) -> Result<PersistentVolume, LocalPathError> {
         let (mut volume, path) = (self.volume.clone(), self.choose_path(config_map)?);
         volume.spec.get_or_insert_default().local = Some(LocalVolumeSource { path, fs_type: None });
-        let settings = VolumeSettings::parse(&self.claim, Some(&self.class))?;
+        let settings = VolumeSettings::parse(&self.claim, Some(&self.class), Default::default())?;
         if settings.is_erased_with_claim {
             volume.annotations_mut().insert(KEEP_DELETED_ANNOTATION.to_owned(), "false".to_owned());
         }

@@ -39,7 +39,8 @@ impl TestNode {
     }
 
     fn erase_oldest(&self) -> bool {
-        self.volumes.erase_oldest_deleted_volume(self.state.path().metadata().unwrap().dev()).unwrap()
+        let data = self.volumes.measure_deleted_volumes(self.state.path().metadata().unwrap().dev());
+        data.first().map(|data| self.volumes.erase_for_space(&data.path).unwrap()).is_some()
     }
 }
 
@@ -83,6 +84,7 @@ fn undeletion_of_erased_data_changes_nothing() {
         node.reclaim("pvc-1");
         let volume = node.request_undeletion("pvc-2");
         assert!(node.erase_oldest());
+        assert_eq!(node.volumes.list_early_erasures().len(), 1);
         assert_eq!(refusal(node.activate_over_new_data(&volume)), VolumeRefusal::DataMissing);
         assert!(node.list_replaced().is_empty());
     }
@@ -115,7 +117,7 @@ fn hours_decide_what_is_erased_and_the_clock_does_not() {
     node.volumes.hold_deleted_data("pvc-4.7.deleted").unwrap();
     assert!(node.volumes.hold_deleted_data("pvc-1.1").is_err());
     assert_eq!(node.volumes.measure_deleted_volumes(node.state.path().metadata().unwrap().dev()).len(), 2);
-    assert!(!node.volumes.erase_oldest_deleted_volume(u64::MAX).unwrap(), "another disk");
+    assert!(node.volumes.measure_deleted_volumes(u64::MAX).is_empty(), "another disk");
     assert!(node.erase_oldest());
     assert_eq!(node.list_deleted(), ["pvc-2", "pvc-4"]);
     run_hours(7 * 24 - 3);

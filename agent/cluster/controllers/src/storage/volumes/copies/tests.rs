@@ -105,6 +105,8 @@ fn node_without_a_vote_keeps_a_copy_only_if_the_user_names_it() {
         (&["a", "b", "c"][..], &automatic, Some("c")),
         (&["a", "b"], &automatic, None),
         (&["a", "b", "c"], &named, Some("b")),
+        (&["a", "b", "c"], &json!({}), Some("c")),
+        (&["a", "b"], &json!({}), None),
     ] {
         let mut sim = cluster_with_volume(nodes, settings, None);
         let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", "pvc-1"));
@@ -113,6 +115,37 @@ fn node_without_a_vote_keeps_a_copy_only_if_the_user_names_it() {
             sim.execute(writes).1.unwrap();
         }
         assert_eq!(LocalVolume::parse(&read_volume(&sim)).unwrap().copy_node.as_deref(), expected);
+    }
+}
+
+#[test]
+fn claim_without_settings_gets_a_default_copy_from_two_nodes_on() {
+    let off = json!({COPY_INTERVAL_ANNOTATION: "off"});
+    for (nodes, settings, has_copy) in
+        [(&["a", "b"][..], &json!({}), true), (&["a"], &json!({}), false), (&["a", "b"], &off, false)]
+    {
+        let mut sim = cluster_with_volume(nodes, settings, None);
+        let volume = settle(&mut sim);
+        assert_eq!((volume.has_default_copy, volume.copy_node.is_some()), (has_copy, has_copy));
+        assert_eq!(volume.copy_interval, has_copy.then_some(Duration::from_secs(900)));
+        assert_eq!(has_opted_out(&read_volume(&sim).metadata), *settings == off);
+    }
+}
+
+#[test]
+fn default_copy_leaves_a_node_that_stays_off() {
+    for (settings, time, expected) in [
+        (json!({}), "2000-01-01T00:00:00Z", "c"),
+        (json!({}), "2200-01-01T00:00:00Z", "b"),
+        (json!({COPY_INTERVAL_ANNOTATION: "1h"}), "2000-01-01T00:00:00Z", "b"),
+    ] {
+        let mut sim = cluster_with_volume(&["a", "b", "c"], &settings, None);
+        assert_eq!(settle(&mut sim).copy_node.as_deref(), Some("b"));
+        let mut node = sim.all::<Node>().remove(1);
+        let condition = json!({"type": "Ready", "status": "Unknown", "lastTransitionTime": time});
+        node.status = serde_json::from_value(json!({"conditions": [condition]})).unwrap();
+        sim.execute(vec![ApiWrite::update_status(node)]).1.unwrap();
+        assert_eq!(settle(&mut sim).copy_node.as_deref(), Some(expected), "{settings} {time}");
     }
 }
 
@@ -186,9 +219,9 @@ fn recover_application(spec: Value, media_settings: Option<Value>) -> Vec<String
 #[test]
 fn application_is_recovered_only_as_a_whole_and_where_it_can_run() {
     assert_eq!(recover_application(json!({}), None), ["b", "b"]);
-    for settings in
-        [json!({}), json!({COPY_INTERVAL_ANNOTATION: "1m"}), json!({RECOVER_AFTER_ANNOTATION: "1m"})]
-    {
+    assert_eq!(recover_application(json!({}), Some(json!({RECOVER_AFTER_ANNOTATION: "1m"}))), ["b", "b"]);
+    let without_copy = json!({RECOVER_AFTER_ANNOTATION: "1m", COPY_INTERVAL_ANNOTATION: "off"});
+    for settings in [json!({}), json!({COPY_INTERVAL_ANNOTATION: "1m"}), without_copy] {
         assert_eq!(recover_application(json!({}), Some(settings)), ["a", "a"]);
     }
     for (spec, reason) in specs_of_pods_that_stay() {
