@@ -4,7 +4,7 @@ import argparse
 import inspect
 import sys
 
-from benchmarks.board import copy_costs, steady_loads
+from benchmarks.board import copy_costs, default_copies, steady_loads
 from benchmarks.board.connection import STEP_ERRORS
 from benchmarks.harness import lab
 
@@ -15,6 +15,7 @@ PARTS = {
     "copy-line": copy_costs.measure_line,
     "copy-database": copy_costs.measure_database,
     "copy-time": copy_costs.measure_time,
+    "default-copies": default_copies.measure_default_copies,
 }
 
 
