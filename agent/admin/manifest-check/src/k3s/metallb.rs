@@ -1,6 +1,7 @@
 //! Translates the address pools of MetalLB into the pool of the cluster.
 
 use agent_socket::FindingStatus;
+use machine_monitor::RemedyCommand;
 use resources::array_at;
 use resources::rules::floating_addresses::{ADDRESS_POOL_ANNOTATION, AddressPool, SETTINGS_NAMESPACE};
 use serde_json::json;
@@ -45,7 +46,8 @@ pub(crate) fn report_address_pools(
     let pool = if ranges.is_empty() { "ADDRESSES".to_owned() } else { ranges.join(",") };
     for input in objects.iter().filter(|input| is_pool_setting(input)) {
         let message = "configures MetalLB, whose work Bramble does itself".to_owned();
-        let remedy = format!("leave it out with MetalLB, and run `kube-config address-pool {pool}`");
+        let command = RemedyCommand::new("kube-config address-pool").arg(&pool);
+        let remedy = format!("leave it out with MetalLB, and run `{command}`");
         findings.add_once(FindingStatus::Warning, input, message, &remedy);
     }
     // An invalid pool is not recommended. For example, a range can be a variable of a template.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use agent_socket::FindingStatus;
+use machine_monitor::RemedyCommand;
 use resources::rules::ingress_classes::{
     CROSS_NAMESPACE_ANNOTATION, DEFAULT_CERTIFICATE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION,
     REDIRECT_ANNOTATION, TRUSTED_PROXIES_ANNOTATION,
@@ -259,7 +260,9 @@ impl<'a> TraefikSettings<'a> {
 }
 
 pub(super) fn annotate_command(annotation: &str, value: &str) -> String {
-    format!("run `kubectl annotate ingressclass bramble {annotation}={value}`")
+    let command =
+        RemedyCommand::new("kubectl annotate ingressclass bramble").arg(format!("{annotation}={value}"));
+    format!("run `{command}`")
 }
 
 fn parse_flag(flag: &str) -> TextField {
@@ -403,6 +406,7 @@ mod tests {
         assert_advice(
             "Warning",
             &[
+                ("ports: {web: {forwardedHeaders: {trustedIPs: ['$(id)']}}}", "=$(id)'`"),
                 ("ports: {web: {redirectTo: websecure}}", redirect),
                 ("ports: {web: {redirectTo: {port: websecure}}}", redirect),
                 ("ports: {web: {redirections: {entryPoint: {to: websecure, scheme: https}}}}", redirect),
