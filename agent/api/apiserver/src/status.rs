@@ -6,6 +6,20 @@ use resources::{KindDescriptor, StatusCause};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 
+/// A faulty template can have a mistake in each item of a list, and a complete answer would need hundreds of megabytes.
+const MAX_CAUSES: usize = 100;
+/// Causes repeat the invalid values and the keys of maps, which can be as long as the request.
+const MAX_CAUSE_BYTES: usize = 4096;
+
+/// Keeps the end of a long text too, because a message names the broken rule after the value.
+fn shorten_cause(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_CAUSE_BYTES {
+        return text.into();
+    }
+    let end = &text[resources::truncate_str(text, text.len() - MAX_CAUSE_BYTES / 2).len()..];
+    format!("{}...{end}", resources::truncate_str(text, MAX_CAUSE_BYTES / 2)).into()
+}
+
 /// A request's error, in the form in which clients receive it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Status {
@@ -187,12 +201,16 @@ impl Status {
 
     /// Same as `invalid` for objects that have no descriptor, such as reviews.
     pub fn invalid_for_kind(group: &str, kind: &str, name: &str, causes: &[StatusCause]) -> Self {
-        let lines: Vec<String> = causes.iter().map(|c| format!("{}: {}", c.field, c.message)).collect();
+        let (causes, other_causes) = causes.split_at(causes.len().min(MAX_CAUSES));
+        let describe =
+            |c: &StatusCause| format!("{}: {}", shorten_cause(&c.field), shorten_cause(&c.message));
+        let mut lines: Vec<String> = causes.iter().map(describe).collect();
+        lines.extend((!other_causes.is_empty()).then(|| format!("and {} more", other_causes.len())));
         let descriptions = if lines.len() == 1 { lines.concat() } else { format!("[{}]", lines.join(", ")) };
         let message = format!("{} {name:?} is invalid: {descriptions}", qualified_resource(group, kind));
         let list: Vec<Value> = causes
             .iter()
-            .map(|c| json!({"reason": c.reason, "message": c.message, "field": c.field}))
+            .map(|c| json!({"reason": c.reason, "message": shorten_cause(&c.message), "field": shorten_cause(&c.field)}))
             .collect();
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
             .with_details(group, kind, name)
@@ -336,6 +354,16 @@ impl From<store::CommitError> for Status {
 mod tests {
     use super::*;
     use store::CommitError;
+
+    #[test]
+    fn refusal_stays_small_and_keeps_the_broken_rule() {
+        let message = format!("Invalid value: {}: must be an address", "ä".repeat(10_000));
+        let causes =
+            vec![StatusCause { reason: "FieldValueInvalid", message, field: "spec".to_owned() }; 300];
+        let status = Status::invalid_for_kind("", "Service", "a", &causes);
+        assert!(status.message.ends_with("ä: must be an address, and 200 more]"));
+        assert!(status.message.len() + status.details.unwrap().to_string().len() < 1 << 20);
+    }
 
     #[test]
     fn only_failed_writes_have_retry_after() {
