@@ -134,10 +134,11 @@ fn claim_without_settings_gets_a_default_copy_from_two_nodes_on() {
 
 #[test]
 fn default_copy_leaves_a_node_that_stays_off() {
+    // The clock of the reconciler is at the Unix epoch.
     for (settings, time, expected) in [
-        (json!({}), "2000-01-01T00:00:00Z", "c"),
-        (json!({}), "2200-01-01T00:00:00Z", "b"),
-        (json!({COPY_INTERVAL_ANNOTATION: "1h"}), "2000-01-01T00:00:00Z", "b"),
+        (json!({}), "1969-12-31T23:29:00Z", "c"),
+        (json!({}), "1969-12-31T23:31:00Z", "b"),
+        (json!({COPY_INTERVAL_ANNOTATION: "1h"}), "1969-12-31T23:29:00Z", "b"),
     ] {
         let mut sim = cluster_with_volume(&["a", "b", "c"], &settings, None);
         assert_eq!(settle(&mut sim).copy_node.as_deref(), Some("b"));
