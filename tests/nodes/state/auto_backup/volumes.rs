@@ -156,7 +156,7 @@ fn the_claims_of_a_pod_end_up_on_one_node_in_each_order() {
     for name in ["a", "b", "c"] {
         let mut spec = pod_spec(&json!(["sleep", "9999"]), 0);
         let copied = json!({"bramble.io/copy-interval": "5s", "bramble.io/copy-node": "node2"});
-        let claims = [("db", copied), ("media", json!({}))].map(|(part, annotations)| {
+        let claims = [("db", copied), ("media", json!({"bramble.io/copy-interval": "off"}))].map(|(part, annotations)| {
             json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": format!("{name}-{part}"), "annotations": annotations},
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
         });
@@ -181,7 +181,8 @@ fn the_claims_of_a_pod_end_up_on_one_node_in_each_order() {
         ("b", "restore b-media", "recover b-db", false),
         ("c", "restore c-media --node node1", "recover c-db", true),
     ] {
-        let output = cluster.run(1, &format!("kube-config volume {first} && kube-config volume {second}"));
+        let output =
+            cluster.run(1, &format!("kube-config volume {first} --yes && kube-config volume {second} --yes"));
         assert_eq!(output.contains("Moved"), needs_move, "{output}");
         cluster.wait_for_success(
             1,
