@@ -1,5 +1,6 @@
 //! Runs on the leader: writes the status of Ingresses and Gateways, and reports what is wrong with them.
 
+mod reserved_ports;
 pub(crate) mod site_faults;
 pub(crate) mod site_snapshot;
 mod traefik_handover;
@@ -30,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::reserved_ports::{plan_reservations, release_ports, write_reservations};
 use self::site_faults::{SiteFaults, fault_of_problem, find_gateway_faults, find_wrong_certificate};
 use self::site_snapshot::{
     build_snapshot, list_cert_manager_secrets, list_current_certificates, send_snapshot,
@@ -83,6 +85,10 @@ pub async fn run_ingress_controller(
         }
         if let Some(routes) = objects.current_objects().filter(is_idle) {
             send_snapshot(&sites, build_snapshot(&routes, &[], None));
+            while let Err(error) = release_ports(&client).await {
+                tracing::debug!(%error, "cannot release the ports of sites yet");
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 }
@@ -210,16 +216,16 @@ impl StatusWriter {
         let addresses =
             published_addresses(settings.unwrap_or_default().cluster_address, &self.nodes.state());
         self.adopted_statuses.observe(&routes.ingresses);
+        let nodes = self.nodes.state();
+        let node_addresses = nodes.iter().flat_map(|node| load_balancer_addresses(node));
+        let own_addresses = node_addresses.chain(addresses.iter().map(String::as_str));
+        let own_addresses: Vec<IpAddr> = own_addresses.filter_map(|text| text.parse().ok()).collect();
         let has_traefik_on_ports;
         let (gateways, gateway_routes, output) = {
             let services = self.services.state();
             let index = ServiceIndex::new(&services, &[]);
             let mut builder = RoutingBuilder::new(self.ports, index, &self.secrets, &mut self.certificates);
             routes.add_ingresses_with_problems(&mut builder);
-            let nodes = self.nodes.state();
-            let node_addresses = nodes.iter().flat_map(|node| load_balancer_addresses(node));
-            let own_addresses = node_addresses.chain(addresses.iter().map(String::as_str));
-            let own_addresses: Vec<IpAddr> = own_addresses.filter_map(|text| text.parse().ok()).collect();
             has_traefik_on_ports = check_ports_of_traefik(&mut builder, routes, &own_addresses);
             self.adopted_statuses.report_conflicts(&mut builder, &routes.ingresses);
             let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
@@ -236,10 +242,13 @@ impl StatusWriter {
         self.secrets.set_watched_secrets(&output.wanted_secrets);
         let next_report = reporter.report(output.problems);
         // An object that cannot be updated must not affect the others.
-        let mut first_error = None;
+        let (services, site_ports) = (self.services.state(), output.table.ports.keys().copied());
+        let reservations = plan_reservations(site_ports, &services, &routes.classes, &own_addresses);
+        let mut first_error = write_reservations(&self.client, &services, &reservations).await.err();
         // An unread Secret may have the owner's certificate.
         if !output.has_unread_objects {
-            first_error = self.publish_sites(routes, &output.tls_requests, current_certificates).await.err();
+            let result = self.publish_sites(routes, &output.tls_requests, current_certificates).await;
+            first_error = first_error.or(result.err());
         }
         if has_traefik_on_ports {
             first_error =

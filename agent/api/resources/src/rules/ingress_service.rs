@@ -1,5 +1,7 @@
 //! Identifies the Service that the ingress creates for itself.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::Service;
 
 pub const INGRESS_NAMESPACE: &str = "kube-system";
@@ -7,6 +9,26 @@ pub const INGRESS_NAMESPACE: &str = "kube-system";
 pub const INGRESS_SERVICE_NAME: &str = "ingress";
 /// The label of the Service. NetworkPolicies select the ingress by it.
 pub const INGRESS_LABEL: (&str, &str) = ("app.kubernetes.io/name", "bramble-ingress");
+
+/// The annotation of the Service that has its [`PortReservations`] in JSON.
+pub const RESERVED_PORTS_ANNOTATION: &str = "bramble.io/reserved-ports";
+
+/// The TCP ports of the nodes at which sites are served. Each value is the only load balancer that may have the port, as
+/// `NAMESPACE/NAME`: the Service of the ingress, or the Service of another ingress controller.
+pub type PortReservations = BTreeMap<u16, String>;
+
+/// Returns no ports for any Service except that of the ingress.
+pub fn port_reservations(service: &Service) -> PortReservations {
+    let annotations = service.metadata.annotations.as_ref().filter(|_| is_ingress_service(service));
+    let text = annotations.and_then(|annotations| annotations.get(RESERVED_PORTS_ANNOTATION));
+    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// The name of a Service in [`PortReservations`].
+pub fn reservation_name(service: &Service) -> String {
+    let meta = &service.metadata;
+    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+}
 
 pub fn has_ingress_service_name(service: &Service) -> bool {
     let meta = &service.metadata;

@@ -1,7 +1,7 @@
 //! Assigns the addresses of the ready nodes to services of type LoadBalancer. The proxy on each node forwards
 //! their ports.
 //!
-//! If several services want a port, the oldest one gets it. The other ports of a service are still served,
+//! If several services want a port, the oldest one gets it, unless the ingress has reserved the port for sites. The other ports of a service are still served,
 //! and its status, a condition and an event report who uses the port.
 //!
 //! If the cluster has an address pool, services get addresses of their own instead ([`address_pool`]).
@@ -20,7 +20,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use resources::ip_family;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
-use resources::rules::ingress_service::is_ingress_service;
+use resources::rules::ingress_service::{
+    INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, is_ingress_service, port_reservations, reservation_name,
+};
 
 use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
@@ -352,9 +354,17 @@ fn find_cluster_wide_problem(
         let message = "on the addresses of nodes, the ingress answers only at its own ports. Use those, or an address pool";
         return Some(PortProblem { reason: PORT_UNAVAILABLE, message: message.to_owned() });
     }
+    let ingress = cx.cluster.services.get(INGRESS_NAMESPACE, INGRESS_SERVICE_NAME).filter(|_| protocol == "TCP");
+    let reservation = ingress.and_then(|ingress| port_reservations(ingress).remove(&number.try_into().ok()?));
+    if let Some(holder) = reservation.as_ref().filter(|holder| **holder != reservation_name(service)) {
+        return Some(PortProblem::used_by(format_args!(
+            "service {holder}, which serves sites there. Use another port, an Ingress, or an address pool"
+        )));
+    }
     let has_port = |other_service: &&Service| {
-        // The ingress leaves its ports to all other services.
-        let has_precedence = !is_ingress_service(other_service)
+        // An ingress without sites leaves its ports to all other services.
+        let has_precedence = reservation.is_none()
+            && !is_ingress_service(other_service)
             && (is_ingress_service(service) || creation_order(other_service) < creation_order(service));
         let is_itself = creation_order(other_service) == creation_order(service);
         (has_precedence
@@ -364,10 +374,7 @@ fn find_cluster_wide_problem(
                 && !(is_itself && is_node_port_of_same_port(service, port)))
     };
     let holder = cx.cluster.services.all().find(has_port)?;
-    let meta = &holder.metadata;
-    let (namespace, name) = (meta.namespace.as_deref(), meta.name.as_deref());
-    let holder = format!("service {}/{}", namespace.unwrap_or_default(), name.unwrap_or_default());
-    Some(PortProblem::used_by(holder))
+    Some(PortProblem::used_by(format_args!("service {}", reservation_name(holder))))
 }
 
 fn is_own_target_port(service: &Service, number: i32) -> bool {

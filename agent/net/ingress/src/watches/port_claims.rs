@@ -1,5 +1,5 @@
-//! Finds the ports that a Service or Pod uses on this node. They take precedence over Ingresses and Gateways, so that
-//! another ingress controller works as soon as it is installed.
+//! Finds the ports that a Service or Pod uses on this node. They take precedence over Ingresses and Gateways. A load
+//! balancer gets a port of sites only if it had the port first, or belongs to another ingress controller.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,10 +17,11 @@ pub(crate) fn find_port_claims(
 ) -> BTreeMap<u16, String> {
     let mut claims = BTreeMap::new();
     for service in services {
-        // The Service of the ingress leads to these ports, so the service proxy does not open them for it.
-        let has_own_address = !is_ingress_service(service) && service_addresses(service).any(is_own_address);
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         for port in ports.filter(|port| is_tcp(port.protocol.as_deref())) {
+            // The Service of the ingress leads to these ports, so the service proxy does not open them for it.
+            let has_own_address =
+                !is_ingress_service(service) && service_addresses(service, port.port).any(is_own_address);
             let name = NamespacedName::from_metadata(&service.metadata);
             let numbers = [port.node_port, has_own_address.then_some(port.port)];
             for number in numbers.into_iter().flatten().filter_map(|number| u16::try_from(number).ok()) {
@@ -48,13 +49,17 @@ fn is_tcp(protocol: Option<&str>) -> bool {
     protocol.unwrap_or("TCP") == "TCP"
 }
 
-/// The external addresses of a Service.
-fn service_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
+/// The external addresses at which a Service has a TCP port.
+fn service_addresses(service: &Service, port: i32) -> impl Iterator<Item = IpAddr> {
     let external_ips = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
     let is_balancer = service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress =
         balancer.filter(|_| is_balancer).into_iter().flat_map(|status| status.ingress.iter().flatten());
+    let ingress = ingress.filter(move |ingress| {
+        let mut refused = ingress.ports.iter().flatten().filter(|status| status.error.is_some());
+        !refused.any(|status| status.port == port && status.protocol == "TCP")
+    });
     external_ips.chain(ingress.filter_map(|ingress| ingress.ip.as_ref())).filter_map(|text| text.parse().ok())
 }
 
