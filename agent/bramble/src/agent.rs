@@ -509,6 +509,7 @@ impl NodeAgent {
             vote: !options.no_vote && !had_no_vote,
             format: store::LOG_FORMAT_VERSION,
             renews_certificates: true,
+            lacks_wireguard: !network::has_wireguard().await,
         };
         let join_response = join_client.send_join_request(&token, &request).await?;
         system_clock::set_clock_if_behind(join_response.now);

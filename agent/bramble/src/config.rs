@@ -19,7 +19,7 @@ use cluster::join::{ClusterSettings, JoinToken};
 use serde::Deserialize;
 
 use crate::config::dns_settings::DnsSettings;
-use crate::networking::ingress_process::IngressSettings;
+use crate::networking::sites::ingress_process::IngressSettings;
 use crate::ports::status_port::StatusPageSettings;
 
 /// The shim of a container has the same limit, and needs some files of its own.

@@ -86,7 +86,7 @@ fn run_bramble_command(args: Vec<OsString>) -> ExitCode {
     if let Some(code) = networking::forwarder_process::run_forwarder_subcommand(&args) {
         return code;
     }
-    if let Some(result) = networking::ingress_process::run_ingress_subcommand(&args) {
+    if let Some(result) = networking::sites::ingress_process::run_ingress_subcommand(&args) {
         return log_error_and_exit_code(result);
     }
     match BrambleCli::parse_from(args).command {

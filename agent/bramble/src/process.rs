@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use sys::heap_trim;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::process::logging::start_logging;
+use crate::process::poll_monitor::PollMonitor;
 
 /// Maximum number of open files. It is enough for 1024 forwarded connections, and for the proxy's connections
 /// with their pipes.
@@ -34,21 +36,26 @@ pub fn run_main_task(main_task: impl Future<Output = Result<()>>) -> Result<()> 
     raise_open_file_limit();
     protect_from_oom_killer();
     heap_trim::configure_malloc();
-    // Two worker threads are enough for a Pi, and each further one needs memory for its stack.
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(2).thread_keep_alive(IDLE_THREAD_LIFETIME).enable_all();
-    if let Some(poll_monitor) = &poll_monitor {
-        poll_monitor.watch_threads(&mut builder);
-    }
-    let tokio = builder.build()?;
-    tokio.spawn(heap_trim::trim_memory_periodically());
+    let tokio = start_runtime(poll_monitor.as_ref())?;
     let result = tokio.block_on(main_task);
     tokio.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }
 
-/// Prepares the process of the forwarder, which has no async runtime.
-pub fn prepare_forwarder_process() {
+pub fn start_runtime(poll_monitor: Option<&PollMonitor>) -> std::io::Result<Runtime> {
+    // Two worker threads are enough for a Pi, and each further one needs memory for its stack.
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(2).thread_keep_alive(IDLE_THREAD_LIFETIME).enable_all();
+    if let Some(poll_monitor) = poll_monitor {
+        poll_monitor.watch_threads(&mut builder);
+    }
+    let tokio = builder.build()?;
+    tokio.spawn(heap_trim::trim_memory_periodically());
+    Ok(tokio)
+}
+
+/// Prepares the process of the forwarder or the ingress. It starts no thread.
+pub fn prepare_helper_process() {
     start_logging(None);
     abort_on_panic();
     raise_open_file_limit();

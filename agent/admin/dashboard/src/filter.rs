@@ -5,6 +5,7 @@ use problems::cluster_cache::ClusterCache;
 use problems::rows::{EventRow, PodRow, ServiceRow};
 use problems::text::{filtered_page_path, sanitize_name};
 
+use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;
 
 /// The query of the status page. The default selects all rows, without the text that needs a sign-in.
@@ -44,8 +45,10 @@ impl RowFilter {
     }
 
     pub(crate) fn matches_pod(&self, pod: &PodRow) -> bool {
-        let fields = [&pod.name, &pod.status, &pod.node_name, &pod.pod_ip];
-        let fields = fields.into_iter().chain(pod.owner.as_ref().map(|owner| &owner.name));
+        let fields = [&pod.name, &pod.status, &pod.node_name].into_iter();
+        let fields = fields
+            .chain(self.if_visible(&pod.pod_ip, "Pod", &pod.namespace))
+            .chain(pod.owner.as_ref().map(|owner| &owner.name));
         self.node_name.as_ref().is_none_or(|name| *name == pod.node_name)
             && self.matches(&pod.namespace, fields)
     }
@@ -55,11 +58,15 @@ impl RowFilter {
     }
 
     pub(crate) fn matches_service(&self, service: &ServiceRow) -> bool {
-        let fields = [&service.name, &service.type_, &service.cluster_ip];
-        self.matches(
-            &service.namespace,
-            fields.into_iter().chain(&service.external_ips).chain(&service.ports),
-        )
+        let fields = [&service.name, &service.type_].into_iter();
+        let fields = fields.chain(self.if_visible(&service.cluster_ip, "Service", &service.namespace));
+        self.matches(&service.namespace, fields.chain(&service.external_ips).chain(&service.ports))
+    }
+
+    /// A search must not reveal a field that the page hides.
+    fn if_visible<'a>(&self, field: &'a String, kind: &str, namespace: &str) -> Option<&'a String> {
+        (!self.text.is_empty() && self.text_access.allows(&ListPermission::new(kind, namespace)))
+            .then_some(field)
     }
 
     /// A problem of the whole cluster always matches. A problem is also found by the status and the node of its pods.

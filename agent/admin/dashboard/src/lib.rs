@@ -14,7 +14,7 @@
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
 //! cannot leak them.
 //!
-//! Logs and the messages of containers and objects may contain secrets. Users see them after they have signed in with a
+//! Logs, messages, images, versions and internal addresses would help an intruder. Users see them after they have signed in with a
 //! token, and the API decides which ones.
 //! Signing in can also be required for all pages.
 //!
@@ -37,6 +37,7 @@ pub use data::machines::MachineReportSource;
 pub use data::problem_finder::{ClusterObservation, ProblemFinder};
 pub use data::usage::UsageSource;
 pub use problems::usage::{MountedClaimUsage, NodeUsageReport};
+pub use web::sessions::SessionStore;
 
 use api_client::ApiClient;
 use certificate_rules::PublishedCertificates;
@@ -52,15 +53,15 @@ pub struct DashboardConfig {
     pub node_name: String,
     /// The version of the agent.
     pub version: String,
-    /// Whether users can see the pages without signing in. Logs always need a token.
+    /// Whether users at home can see the pages without signing in. Logs always need a token.
     pub allows_anonymous: watch::Receiver<bool>,
     /// `None` while Bramble issues no certificates for sites.
     pub certificates: watch::Receiver<Option<PublishedCertificates>>,
 }
 
 impl DashboardConfig {
-    fn is_open(&self) -> bool {
-        *self.allows_anonymous.borrow()
+    fn is_open_to(&self, request: &http::Extensions) -> bool {
+        *self.allows_anonymous.borrow() && request.get::<OutsideVisitor>().is_none()
     }
 
     fn has_certificates(&self) -> bool {
@@ -92,6 +93,10 @@ pub struct DashboardSources {
 #[derive(Clone, Copy, Debug)]
 pub struct EncryptedConnection;
 
+/// Marks requests from outside the home network, which always need a sign-in. The server adds it to their extensions.
+#[derive(Clone, Copy, Debug)]
+pub struct OutsideVisitor;
+
 /// The address from which a request arrives. The server adds it to the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisitorAddress(pub IpAddr);
@@ -107,6 +112,7 @@ pub struct StatusPages {
     /// `/healthz`. Open event streams end when the sender of `raft` is dropped, so that a server can shut down gracefully.
     pub router: axum::Router,
     pub problems: ProblemFinder,
+    pub sessions: Arc<SessionStore>,
 }
 
 impl StatusPages {
@@ -122,13 +128,15 @@ impl StatusPages {
         } = sources;
         let watcher =
             data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports, usage.clone());
+        let sessions = Arc::new(SessionStore::default());
         let router = web::build_router(
             config,
+            sessions.clone(),
             watcher.clone(),
             data::monitoring::MonitoringClient::new(usage),
             web::sign_in::TokenClient::new(anonymous_client),
             append_component_metrics,
         );
-        Self { router, problems: ProblemFinder(watcher) }
+        Self { router, problems: ProblemFinder(watcher), sessions }
     }
 }

@@ -200,7 +200,9 @@ impl DashboardStatus {
             }
         }
         let mut nodes = LimitedRows::cloned(cache.nodes.rows(), MAX_ROWS);
+        let mut redactor = TextRedactor::new(&filter.text_access);
         for node in &mut nodes.rows {
+            redactor.redact_node(node);
             node.pods = active_pods_per_node.get(node.name.as_str()).copied().unwrap_or_default();
             node.requested_memory_bytes =
                 requested_memory.get(node.name.as_str()).copied().unwrap_or_default();
@@ -223,7 +225,6 @@ impl DashboardStatus {
         let workloads = collect_workloads(cache, machines, &failing, &all_pods, &pods.rows, filter);
         problems.retain(|row| filter.matches_problem(&row.problem, cache));
         let raft = sanitize_raft_status(raft);
-        let mut redactor = TextRedactor::new(&filter.text_access);
         let mut status = Self {
             headline: ClusterSummary {
                 nodes_ready: cache.nodes.rows().filter(|node| node.ready).count(),

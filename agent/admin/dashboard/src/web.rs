@@ -36,6 +36,7 @@ const CONTENT_SECURITY_POLICY: &str =
 
 pub(crate) fn build_router(
     config: DashboardConfig,
+    sessions: Arc<SessionStore>,
     cluster_watcher: ClusterWatcher,
     monitoring: MonitoringClient,
     token_client: TokenClient,
@@ -46,7 +47,7 @@ pub(crate) fn build_router(
         cluster_watcher,
         monitoring: Arc::new(monitoring),
         token_client: Arc::new(token_client),
-        sessions: Arc::new(SessionStore::default()),
+        sessions,
         stream_permits: Arc::new(Semaphore::new(event_stream::MAX_EVENT_STREAMS)),
         append_component_metrics,
     };
@@ -67,6 +68,7 @@ pub(crate) fn build_router(
         .route("/home-ca.crt", get(certificates_page::get_home_ca_der))
         .route("/home-ca.pem", get(certificates_page::get_home_ca_pem))
         .route("/login", get(login_page::get_login_page).post(login_page::sign_in))
+        .route("/login/{code}", get(login_page::follow_link))
         .route("/logout", post(login_page::sign_out))
         .route("/style.css", get(|| asset_response("text/css; charset=utf-8", render::STYLE_SHEET)))
         .route("/live.js", get(|| asset_response("text/javascript; charset=utf-8", render::LIVE_SCRIPT)))
@@ -109,7 +111,7 @@ async fn require_permission(
     request: Request,
     next: Next,
 ) -> Response {
-    if state.config.is_open() {
+    if state.config.is_open_to(request.extensions()) {
         return next.run(request).await;
     }
     let permission = match request.uri().path() {
@@ -175,17 +177,19 @@ async fn get_status(State(state): State<HandlerState>, UserToken(token): UserTok
     }
 }
 
-async fn get_events(State(state): State<HandlerState>, method: Method) -> Response {
-    match method {
+async fn get_events(State(state): State<HandlerState>, request: Request) -> Response {
+    match *request.method() {
         // A HEAD request must not start the watches, and an event stream has no length to report.
         Method::HEAD => [(header::CONTENT_TYPE, "text/event-stream")].into_response(),
-        _ => event_stream::event_stream_response(&state),
+        _ => event_stream::event_stream_response(&state, state.config.is_open_to(request.extensions())),
     }
 }
 
-async fn get_metrics(State(state): State<HandlerState>) -> Response {
+async fn get_metrics(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
+    let shows_version = state.token_client.allows(token.as_deref(), RequiredPermission::ReadMetrics).await;
+    let version = if shows_version { state.config.version.as_str() } else { "" };
     let view = state.cluster_watcher.status_with_machine(&state.config.node_name).await;
-    let mut text = metrics::cluster_metrics(&view, metrics::ProcessUsage::read(), &state.config.version);
+    let mut text = metrics::cluster_metrics(&view, metrics::ProcessUsage::read(), version);
     if let Some(machine) = view.machines.first() {
         machine.report.append_metrics(&mut text);
     }

@@ -187,12 +187,27 @@ spec:
                   keepDeleted:
                     description: Whether the data of a deleted volume is kept for seven days. The default is true.
                     type: boolean
+              homeNetworks:
+                description: Further networks whose visitors count as at home, besides private addresses and the networks of the nodes.
+                type: array
+                items: {type: string}
+              podNetwork:
+                description: The network of pods and cluster IPs.
+                type: object
+                properties:
+                  encryption:
+                    description: Whether the packets of pods are encrypted between nodes, as soon as all nodes can do that. The default is true.
+                    type: boolean
+                  routedNetworks:
+                    description: The networks of machines that are no nodes, and may connect to pods and cluster IPs.
+                    type: array
+                    items: {type: string}
               statusPage:
                 description: The status pages of all nodes.
                 type: object
                 properties:
                   anonymous:
-                    description: Whether everyone in the network can see the pages without signing in. The default is true.
+                    description: Whether everyone in the home network can see the pages without signing in. The default is true.
                     type: boolean
                   hostNames:
                     description: Your own DNS names at which the pages answer without a sign-in, such as status.example.org.

@@ -26,8 +26,8 @@ pub use section::{
 };
 pub use section_secrets::{SectionSecrets, SelectedSecret};
 pub use spec::{
-    AuditSpec, BackupsSpec, NotificationsSpec, RegistrySpec, SettingsSpec, SharedIngressSpec, StatusPageSpec,
-    UpdatesSpec, VolumesSpec,
+    AuditSpec, BackupsSpec, NotificationsSpec, PodNetworkSpec, RegistrySpec, SettingsSpec, SharedIngressSpec,
+    StatusPageSpec, UpdatesSpec, VolumesSpec,
 };
 pub use validation::validate_spec;
 pub use values::{ANONYMOUS_FIELD, SettingValues, describe_fields, top_level_name};

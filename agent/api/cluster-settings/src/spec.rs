@@ -1,7 +1,9 @@
 //! The spec of the object. `definition.yaml` describes each field.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use ipnet::IpNet;
 use resources::rules::storage::{VolumeDefaults, parse_volume_duration};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,8 @@ pub struct SettingsSpec {
     pub muted_problems: Option<Vec<String>>,
     pub updates: UpdatesSpec,
     pub volumes: VolumesSpec,
+    pub home_networks: Option<Vec<String>>,
+    pub pod_network: PodNetworkSpec,
     pub status_page: StatusPageSpec,
     pub registries: BTreeMap<String, RegistrySpec>,
     pub node_monitor_grace_seconds: Option<u32>,
@@ -69,6 +73,13 @@ pub struct VolumesSpec {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+pub struct PodNetworkSpec {
+    pub encryption: Option<bool>,
+    pub routed_networks: Option<Vec<String>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
 pub struct StatusPageSpec {
     pub anonymous: Option<bool>,
     pub host_names: Option<Vec<String>>,
@@ -115,6 +126,18 @@ impl SettingsSpec {
         }
     }
 
+    pub fn home_networks(&self) -> Vec<IpNet> {
+        self.home_networks.iter().flatten().filter_map(|text| parse_network(text)).collect()
+    }
+
+    pub fn routed_networks(&self) -> Vec<IpNet> {
+        self.pod_network.routed_networks.iter().flatten().filter_map(|text| parse_network(text)).collect()
+    }
+
+    pub fn encrypts_pod_traffic(&self) -> bool {
+        self.pod_network.encryption.unwrap_or(true)
+    }
+
     pub fn allows_anonymous(&self) -> bool {
         self.status_page.anonymous.unwrap_or(true)
     }
@@ -123,4 +146,10 @@ impl SettingsSpec {
     pub fn default_time_zone(&self) -> &str {
         self.time_zone.as_deref().unwrap_or("UTC")
     }
+}
+
+/// Reads a network, or the address of a single machine.
+pub(crate) fn parse_network(text: &str) -> Option<IpNet> {
+    let text = text.trim();
+    text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()).ok().as_ref().map(IpNet::trunc)
 }

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use crate::certificates::{AcmeSpec, CertificatesSpec};
-use crate::spec::SettingsSpec;
+use crate::spec::{SettingsSpec, parse_network};
 use crate::values::{SettingValues, describe_fields};
 
 const DAY_NAMES: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
@@ -85,6 +85,9 @@ fn find_unmet_expectation(field: &str, value: &Value) -> Option<&'static str> {
         }
         ["ingress", "httpPort" | "httpsPort"] => (is_between(1, 65535), "between 1 and 65535"),
         ["ingress", "trustedProxies"] => (text.parse::<IpNet>().is_ok(), "a network such as 192.168.1.1/32"),
+        ["homeNetworks"] | ["podNetwork", "routedNetworks"] => {
+            (parse_network(text).is_some(), "an address, or a network such as 192.168.1.0/24")
+        }
         ["audit", "log"] => (text.starts_with('/'), "an absolute path"),
         ["audit", "maxSizeMib"] => (is_between(1, 4096), "between 1 and 4096"),
         ["audit", "maxBackups"] => (is_between(0, 100), "at most 100"),

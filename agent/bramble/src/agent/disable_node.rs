@@ -15,6 +15,7 @@ use crate::names::node_resolver;
 use crate::networking::floating_addresses::NodeDeparture;
 use crate::networking::forwarder_process;
 use crate::networking::service_connections;
+use crate::networking::sites::ingress_supervisor::remove_ingress;
 use crate::node::cluster_images;
 use crate::node::running_node::RunningNode;
 
@@ -157,6 +158,9 @@ impl NodeAgent {
     pub(super) async fn remove_networking(&self, report: impl Fn(String)) {
         if let Err(error) = forwarder_process::remove_forwarder(&self.config.run_dir).await {
             report(format!("The forwarder of services could not be stopped ({error:#}); a reboot ends it"));
+        }
+        if let Err(error) = remove_ingress(&self.config.run_dir).await {
+            report(format!("The ingress could not be stopped ({error}); a reboot ends it"));
         }
         if let Err(error) = service_connections::detach_connect_program(&self.config) {
             report(format!("{error:#}; a reboot removes the BPF programs"));

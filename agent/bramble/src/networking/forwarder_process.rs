@@ -23,10 +23,13 @@ pub fn run_forwarder_subcommand(args: &[OsString]) -> Option<ExitCode> {
     if name != "forwarder" {
         return None;
     }
-    process::prepare_forwarder_process();
-    let result = take_agent_connection()
-        .and_then(|connection| forwarder::run_forwarder(Path::new(socket), connection))
-        .inspect_err(|error| tracing::error!(%error, "the forwarder has failed"));
+    process::prepare_helper_process();
+    let socket = Path::new(socket);
+    let run = || {
+        let namespace = File::open(service_namespace_path(socket.parent().unwrap_or(socket)))?;
+        forwarder::run_forwarder(socket, take_agent_connection()?, Some(namespace.into()))
+    };
+    let result = run().inspect_err(|error| tracing::error!(%error, "the forwarder has failed"));
     Some(if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

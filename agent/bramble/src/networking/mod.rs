@@ -3,14 +3,13 @@
 pub(crate) mod client_addresses;
 pub(crate) mod floating_addresses;
 pub(crate) mod forwarder_process;
-pub(crate) mod ingress_process;
-pub(crate) mod ingress_rules;
-pub(crate) mod ingress_supervisor;
+pub(crate) mod home_network;
 pub(crate) mod node_address;
 pub(crate) mod node_ipv6;
 pub(crate) mod pod_encryption;
 pub(crate) mod pod_network;
 pub(crate) mod pod_paths;
 pub(crate) mod service_connections;
+pub(crate) mod sites;
 pub(crate) mod start_gate;
 pub(crate) mod unreachable_nodes;

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube_core::params::ListParams;
 use tokio::time::{Instant, timeout_at};
 
-use crate::networking::ingress_supervisor::IngressSupervisor;
+use crate::networking::sites::ingress_supervisor::IngressSupervisor;
 
 /// The progress of each part. A part reports to it by using a client from [`ApiClient::with_progress`].
 #[derive(Clone)]

@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::events::NodeEventRecorder;
 use crate::ports::listeners::listen_on_all_addresses;
+use crate::ports::visitors::VisitorCheck;
 
 /// Pause before the port of the registry is tried again, if another program uses it.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -70,6 +71,7 @@ pub struct ClusterImages {
     pub members: MemberClient,
     pub address_settings: watch::Receiver<Option<FloatingAddressSettings>>,
     pub sharing: Arc<ImageSharing>,
+    pub visitors: VisitorCheck,
     pub stream_handlers: MemberStreamHandlers,
 }
 
@@ -140,14 +142,16 @@ impl ClusterImages {
             tls: self.members.tls.kubelet_server.subscribe(),
             shutdown: shutdown.clone(),
         };
+        let visitors = self.visitors.clone();
         let _stop_connections = shutdown.drop_guard();
         tokio::join!(
             registry.maintain(),
             self.keep_registry_names_updated(settings, runtime_password),
             port.serve(move |client| {
-                let (client, roster) = (Arc::new(client), roster.clone());
+                let (client, roster, visitors) = (Arc::new(client), roster.clone(), visitors.clone());
                 router.clone().layer(map_request(move |mut request: Request| {
-                    request.extensions_mut().insert(registry_connection(&client, &roster));
+                    let is_from_home = visitors.is_from_home(client.address, request.headers());
+                    request.extensions_mut().insert(registry_connection(&client, &roster, is_from_home));
                     std::future::ready(request)
                 }))
             }),
@@ -235,15 +239,14 @@ fn registry_hosts(
         .collect()
 }
 
-/// What the registry knows about a client before it reads a request.
-fn registry_connection(client: &HttpClient, roster: &MemberRoster) -> RegistryConnection {
+fn registry_connection(client: &HttpClient, roster: &MemberRoster, is_from_home: bool) -> RegistryConnection {
     let certificate = client.certificate.as_ref().filter(|certificate| !certificate.has_expired);
     let certificate_user = identify_client(certificate, roster).subject().map(|subject| RegistryUser {
         name: subject.user.clone(),
         groups: subject.groups.iter().cloned().chain(["system:authenticated".to_owned()]).collect(),
     });
     let is_local = client.address.to_canonical().is_loopback();
-    RegistryConnection { certificate_user, is_encrypted: client.is_encrypted, is_local }
+    RegistryConnection { certificate_user, is_encrypted: client.is_encrypted, is_local, is_from_home }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
 use cluster::join::ClusterSettings;
 use cluster::raft_status::RaftStatus;
+use home_network::HomeNetwork;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use ipnet::IpNet;
@@ -37,17 +38,18 @@ use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
 use crate::maintenance::volume_secrets::start_volume_secrets;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
-use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::node_address::is_address_in_ranges;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
+use crate::networking::sites::ingress_supervisor::IngressSupervisor;
 use crate::networking::start_gate;
 use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
+use crate::ports::visitors::VisitorCheck;
 
 /// How long a leaving node repeats its request until a new leader can answer. A leader that still needs the
 /// node's vote refuses only after a longer time, and that request is not repeated.
@@ -129,7 +131,9 @@ impl RunningNode {
         let stop_on_error = plane.shutdown.clone().drop_guard();
         let floating_addresses = FloatingAddresses::new(state.address()?);
         let client = ApiClient::new(plane.client.clone());
-        let ingress = IngressSupervisor::new(&config, &state.member.name, state.settings.cluster_cidr);
+        let (home_network, home_changes) = watch::channel(HomeNetwork::default());
+        let ingress =
+            IngressSupervisor::new(&config, &state.member.name, state.settings.cluster_cidr, home_changes);
         let progress = NodeProgress::new(client.clone(), ingress);
         let starter = NodeStarter {
             floating_addresses: &floating_addresses,
@@ -144,6 +148,7 @@ impl RunningNode {
             membership: MembershipStatus::default(),
             watch_health: WatchHealth::default(),
             unreachable_networks: watch::Sender::default(),
+            home_network,
         };
 
         starter.spawner.faults.record(start_gate::starting_fault());
@@ -164,7 +169,7 @@ impl RunningNode {
 
         let service_connections = starter.detect_service_connections().await;
         let metrics = starter.start_metrics();
-        let site_ports = starter.start_ingress();
+        let site_ports = starter.start_ingress()?;
         let (pod_network, client_address_networks, pod_path_prober) =
             starter.start_pod_network(site_ports, &raft_status, restart_request).await?;
         starter.start_pod_gate(&pod_network);
@@ -336,9 +341,15 @@ struct NodeStarter<'a> {
     watch_health: WatchHealth,
     /// The addresses and pod networks of the nodes that do not answer.
     unreachable_networks: watch::Sender<BTreeSet<IpNet>>,
+    home_network: watch::Sender<HomeNetwork>,
 }
 
 impl NodeStarter<'_> {
+    fn visitor_check(&self) -> VisitorCheck {
+        let trusted_proxies = self.config.ingress.trusted_proxies.clone().into();
+        VisitorCheck { home_network: self.home_network.subscribe(), trusted_proxies }
+    }
+
     fn start_pod_gate(&self, pod_network: &NodePodNetwork) {
         // The fault of the overlap says why services do not work.
         if is_address_in_ranges(self.state) {

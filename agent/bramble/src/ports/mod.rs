@@ -7,3 +7,4 @@ pub(crate) mod status_certificates;
 pub(crate) mod status_pages;
 pub(crate) mod status_port;
 pub(crate) mod usage_reports;
+pub(crate) mod visitors;

@@ -1,15 +1,18 @@
-//! Serves the status page's port. It needs no authentication.
+//! Serves the status page's port.
 
 use std::sync::Arc;
 
-use axum::Extension;
+use axum::extract::Request;
+use axum::middleware::map_request;
 use bramble_control_plane::peers::http_port::HttpPort;
-use dashboard::{EncryptedConnection, VisitorAddress};
+use dashboard::{EncryptedConnection, OutsideVisitor, VisitorAddress};
 use rustls::ServerConfig;
 use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::ports::visitors::VisitorCheck;
 
 /// The table `[status_page]` of the configuration file.
 #[derive(Clone, Debug, Deserialize)]
@@ -31,18 +34,29 @@ pub async fn serve_status_port(
     listener: TcpListener,
     tls: Arc<ServerConfig>,
     router: axum::Router,
+    visitors: VisitorCheck,
     shutdown: CancellationToken,
 ) {
     let port = HttpPort { listener, purpose: "status-page", tls: watch::channel(tls).1, shutdown };
     port.serve(move |client| {
-        let router = router.clone().layer(Extension(VisitorAddress(client.address)));
-        if client.is_encrypted { router.layer(Extension(EncryptedConnection)) } else { router }
+        let (visitors, address, is_encrypted) = (visitors.clone(), client.address, client.is_encrypted);
+        router.clone().layer(map_request(move |mut request: Request| {
+            if !visitors.is_from_home(address, request.headers()) {
+                request.extensions_mut().insert(OutsideVisitor);
+            }
+            if is_encrypted {
+                request.extensions_mut().insert(EncryptedConnection);
+            }
+            request.extensions_mut().insert(VisitorAddress(address));
+            std::future::ready(request)
+        }))
     })
     .await;
 }
 
 #[cfg(test)]
 mod tests {
+    use axum::Extension;
     use axum::routing::get;
     use bramble_control_plane::keys::serving_certificate::ServingCertificate;
     use cluster::pki::{self, CertificateAuthority};
@@ -70,7 +84,9 @@ mod tests {
         };
         let router = axum::Router::new().route("/", get(describe));
         let shutdown = CancellationToken::new();
-        tokio::spawn(serve_status_port(listener, server_tls, router, shutdown.clone()));
+        let visitors =
+            VisitorCheck { home_network: watch::channel(Default::default()).1, trusted_proxies: [].into() };
+        tokio::spawn(serve_status_port(listener, server_tls, router, visitors, shutdown.clone()));
         let request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
 
         let mut plain_client = TcpStream::connect(address).await.unwrap();

@@ -173,6 +173,9 @@ pub struct JoinRequest {
     /// Always true. Without this field, a leader of 25db34d3 would issue a certificate that is valid for decades.
     #[serde(default)]
     pub renews_certificates: bool,
+    /// True if the node's kernel cannot encrypt the packets of pods.
+    #[serde(default)]
+    pub lacks_wireguard: bool,
 }
 
 /// A join request with the node's proof over its exact bytes.

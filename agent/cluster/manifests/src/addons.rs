@@ -114,7 +114,7 @@ impl Addon {
     /// Installs the add-on, or updates it to the version in this program. Restores objects that were deleted.
     pub async fn enable(&self, client: &ApiClient, settings: AddonSettings) -> Result<(), AddonError> {
         let source = self.migrated_source(client).await?;
-        AddonError::from_problems(source.apply_all((self.manifests)(settings)).await?)
+        AddonError::from_problems(source.apply_all(self.current_manifests(client, settings).await?).await?)
     }
 
     /// Deletes everything that belongs to the add-on, including its data. Returns the objects that it keeps, because
@@ -153,6 +153,25 @@ impl Addon {
         })
     }
 
+    /// Returns the manifests with the values of the cluster's settings.
+    async fn current_manifests(
+        &self,
+        client: &ApiClient,
+        settings: AddonSettings,
+    ) -> Result<Vec<ManifestFile>, ApiError> {
+        const PLACEHOLDER: &str = "ALLOWS_ANONYMOUS";
+        let mut files = (self.manifests)(settings);
+        for file in &mut files {
+            if let FileContent::Text(text) = &mut file.content
+                && text.contains(PLACEHOLDER)
+            {
+                let allows_anonymous = cluster_settings::read_settings(client).await?.allows_anonymous();
+                *text = text.replace(PLACEHOLDER, &allows_anonymous.to_string());
+            }
+        }
+        Ok(files)
+    }
+
     fn source(&self, client: &ApiClient, name: &str) -> ManifestSource {
         ManifestSource::new(client.clone(), format!("addon-{name}"), String::new())
             .with_substituted_controller(self.substituted_controller)
@@ -175,7 +194,7 @@ pub async fn update_enabled_addons(client: &ApiClient, settings: AddonSettings) 
     for addon in &ADDONS {
         let source = addon.migrated_source(client).await?;
         if source.applied_objects().await?.is_some() {
-            problems.extend(source.synchronize((addon.manifests)(settings)).await?);
+            problems.extend(source.synchronize(addon.current_manifests(client, settings).await?).await?);
         }
     }
     AddonError::from_problems(problems)

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use api_client::WatchProgress;
+use home_network::HomeNetwork;
 use ipnet::IpNet;
 use machine_monitor::ObjectFault;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
@@ -35,6 +36,7 @@ pub(crate) enum ControlCommand {
     CatchUp(u64),
     /// Use endpoints in these networks last, because their nodes do not answer. Replaces the earlier networks.
     Avoid(BTreeSet<IpNet>),
+    SetHomeNetwork(HomeNetwork),
     /// Answer with the faults of sites in JSON.
     ListFaults,
 }
@@ -47,6 +49,7 @@ impl ControlCommand {
             Self::ListFaults => "list-faults\n".to_owned(),
             Self::Stop => "stop\n".to_owned(),
             Self::CatchUp(revision) => format!("catch-up {revision}\n"),
+            Self::SetHomeNetwork(home) => format!("home {}\n", serde_json::json!(home)),
             Self::Avoid(networks) => {
                 let networks: Vec<String> = networks.iter().map(IpNet::to_string).collect();
                 format!("avoid {}\n", networks.join(" "))
@@ -63,6 +66,7 @@ impl ControlCommand {
             "stop" => Some(Self::Stop),
             "catch-up" => words.next()?.parse().ok().map(Self::CatchUp),
             "avoid" => words.map(|word| word.parse().ok()).collect::<Option<_>>().map(Self::Avoid),
+            "home" => serde_json::from_str(words.next()?).ok().map(Self::SetHomeNetwork),
             _ => None,
         }
     }
@@ -147,14 +151,24 @@ impl RunningIngressProxy {
     }
 }
 
-/// Lets the process that owns a control socket end after its open connections.
+/// Lets the process that owns a control socket end after its open connections, and removes the socket. It is not an error
+/// if no process runs.
 pub async fn stop_ingress_proxy(control_socket: &Path) -> io::Result<()> {
-    send_command(control_socket, ControlCommand::Stop).await.map(drop)
+    if let Ok(mut process) = RunningIngressProxy::find(control_socket).await {
+        send_command(control_socket, ControlCommand::Stop).await?;
+        timeout(RESPONSE_TIMEOUT, process.wait_until_finished()).await?;
+        tracing::info!("stopped ingress process");
+    }
+    sys::ignore_missing(std::fs::remove_file(control_socket)).map(drop)
 }
 
 /// Tells the process that owns a control socket the addresses and pod networks of the nodes that do not answer.
 pub async fn send_unreachable_networks(control_socket: &Path, networks: BTreeSet<IpNet>) -> io::Result<()> {
     send_command(control_socket, ControlCommand::Avoid(networks)).await.map(drop)
+}
+
+pub async fn send_home_network(control_socket: &Path, home: HomeNetwork) -> io::Result<()> {
+    send_command(control_socket, ControlCommand::SetHomeNetwork(home)).await.map(drop)
 }
 
 /// Asks the process that owns a control socket for the sites whose requests fail, or whose ports are occupied.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, WatchProgress, object_reference};
 use futures::stream::{BoxStream, StreamExt, select_all};
+use home_network::HomeNetwork;
 use ingress_server::IngressPorts;
 use ingress_server::auth::password_cache::PasswordCache;
 use ingress_server::limits::request_limiter::RequestLimiter;
@@ -36,6 +37,7 @@ use machine_monitor::{ObjectFault, ProblemKind};
 use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -79,12 +81,14 @@ pub struct IngressProxyConfig {
     pub ports: IngressPorts,
     /// The network of all pods.
     pub cluster_cidr: Ipv4Net,
-    /// The mark (`SO_MARK`) of connections to pods. It needs `CAP_NET_ADMIN`.
+    /// The mark (`SO_MARK`) of connections to pods.
     pub socket_mark: Option<u32>,
     /// Ports that Gateways cannot use, although they may be free while the agent restarts.
     pub reserved_ports: Vec<u16>,
     /// Proxies whose headers about the client are believed.
     pub trusted_proxies: Vec<IpNet>,
+    /// Applies until the agent sends another one.
+    pub home_network: HomeNetwork,
     pub control_socket: PathBuf,
     pub failing_sites_file: PathBuf,
     /// Identifies the program and its settings, see [`RunningIngressProxy`](crate::RunningIngressProxy).
@@ -97,6 +101,8 @@ pub enum IngressProxyError {
     Certificate(#[from] CertificateError),
     #[error("cannot create the control socket {}", path.display())]
     ControlSocket { path: PathBuf, source: io::Error },
+    #[error("cannot confine the ingress process")]
+    Confinement(#[source] io::Error),
     #[error("the watch of Ingresses ended unexpectedly")]
     WatchEnded,
 }
@@ -104,10 +110,14 @@ pub enum IngressProxyError {
 /// Serves Ingresses and Gateways until another process takes over, or the agent ends this one. Then open connections
 /// continue until they end. They have only a few seconds after `stop` completes. `is_ready` is called when the process
 /// has taken over from an earlier one.
+///
+/// `confine` is called before the first visitor is accepted. It takes the process's rights away, and returns the runtime
+/// that serves visitors.
 pub async fn run_ingress_proxy(
     config: IngressProxyConfig,
     client: ApiClient,
     stop: impl Future<Output = ()>,
+    confine: impl AsyncFnOnce() -> io::Result<Handle>,
     is_ready: impl FnOnce(),
 ) -> Result<(), IngressProxyError> {
     let progress = WatchProgress::default();
@@ -125,13 +135,14 @@ pub async fn run_ingress_proxy(
         table,
         ports: config.ports,
         trusted_proxies: TrustedProxies::default(),
+        home_network: config.home_network.clone().into(),
         connections: connections.clone(),
         selector: selector.clone(),
         resolver: HostResolver::default(),
         limiter: RequestLimiter::default(),
         passwords: PasswordCache::default(),
         upgraded_connections: TaskTracker::new(),
-        outcomes: SiteOutcomes::load(config.failing_sites_file.clone()),
+        outcomes: SiteOutcomes::load(&config.failing_sites_file),
     });
     let connection_limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS);
     let mut updater = TableUpdater {
@@ -159,12 +170,13 @@ pub async fn run_ingress_proxy(
     }
     let (command_sender, mut commands) = mpsc::channel(1);
     let control = updater.take_over().await?;
+    let servers = confine().await.map_err(IngressProxyError::Confinement)?;
     let control_task = AbortOnDropHandle::new(tokio::spawn(async move {
         while command_sender.send(control.next_command().await).await.is_ok() {}
     }));
-    let judge_task = AbortOnDropHandle::new(tokio::spawn(updater.handler.clone().judge_sites()));
-    let mut retry_at = updater.update_ports();
-    let (mut is_replaced, mut max_finish_time) = (false, MAX_FINISH_TIME);
+    let judge_task = AbortOnDropHandle::new(servers.spawn(updater.handler.clone().judge_sites()));
+    let mut retry_at = updater.update_ports(&servers);
+    let mut max_finish_time = MAX_FINISH_TIME;
     is_ready();
     loop {
         tokio::select! {
@@ -176,7 +188,6 @@ pub async fn run_ingress_proxy(
                 break;
             }
             Some((command, stream)) = commands.recv() => {
-                is_replaced = command == ControlCommand::HandOver;
                 if updater.execute_command(command, stream).await {
                     break;
                 }
@@ -186,14 +197,10 @@ pub async fn run_ingress_proxy(
         // The tasks that watch Secrets and Gateways may have changes whose notification is still unread.
         updater.is_table_outdated |= checkpoint.is_awaited();
         updater.update_table();
-        retry_at = updater.update_ports();
+        retry_at = updater.update_ports(&servers);
         checkpoint.mark_applied();
     }
     drop((control_task, judge_task));
-    if !is_replaced {
-        // Nothing remains of a node that has left its cluster.
-        let _ = std::fs::remove_file(&updater.config.control_socket);
-    }
     tracing::info!("finishing open connections of ingresses");
     let _ = timeout(max_finish_time, updater.into_listeners().finish()).await;
     Ok(())
@@ -340,7 +347,8 @@ impl TableUpdater {
     }
 
     /// Opens the ports that are needed and that nothing else uses. Returns when to try again after a failure.
-    fn update_ports(&mut self) -> Option<Instant> {
+    fn update_ports(&mut self, servers: &Handle) -> Option<Instant> {
+        let _context = servers.enter();
         let table = self.table.borrow().clone();
         let mut claims =
             find_port_claims(&self.objects.services.state(), &self.objects.pods.state(), &is_own_address);
@@ -447,6 +455,10 @@ impl TableUpdater {
             }
             ControlCommand::Avoid(networks) => {
                 self.selector.set_unreachable_networks(networks);
+                false
+            }
+            ControlCommand::SetHomeNetwork(home) => {
+                *self.handler.home_network.write() = home;
                 false
             }
             ControlCommand::CatchUp(revision) => {

@@ -36,8 +36,8 @@ mod translate;
 mod watches;
 
 pub use control_socket::{
-    RunningIngressProxy, fetch_ingress_faults, send_unreachable_networks, stop_ingress_proxy,
-    wait_until_ingress_applied,
+    RunningIngressProxy, fetch_ingress_faults, send_home_network, send_unreachable_networks,
+    stop_ingress_proxy, wait_until_ingress_applied,
 };
 pub use default_classes::create_ingress_class;
 pub use ingress_controller::run_ingress_controller;

@@ -48,6 +48,8 @@ pub enum NetworkError {
     IngressRule(#[source] io::Error),
     #[error("cannot install the rules that keep the packets of pods inside their tunnel")]
     GuardRule(#[source] io::Error),
+    #[error("cannot install the nf_tables rules that check the source addresses of a pod")]
+    SourceRule(#[source] io::Error),
     #[error("cannot read the connections of the DNAT rules")]
     DnatStatistics(#[source] io::Error),
     #[error("the kernel has no WireGuard")]

@@ -37,14 +37,15 @@ pub use crate::error::NetworkError;
 pub use crate::filtering::ingress_rules::{INGRESS_MARK, IngressFrontends, network_address_of_gateway};
 pub use crate::filtering::masquerade::{NODE_DNS_ADDRESS, NODE_DNS_LISTEN_ADDRESS};
 pub use crate::filtering::rule_watch::watch_rule_removals;
+pub use crate::filtering::tunnel_guard::ClusterBoundary;
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
 pub use crate::kernel::address_monitor::{call_on_address_change, watch_addresses};
 pub use crate::kernel::interfaces::{MachineAddress, list_machine_addresses};
 pub use crate::kernel::links::NodeIpv6Addresses;
 pub use crate::pods::probe_pod::ProbePod;
 pub use crate::routing::external_ports::{ExternalPort, TransportProtocol};
-pub use crate::routing::peers::{Encapsulation, PeerConnection, PeerIpv6, PeerNode};
-pub use crate::routing::wireguard::{EncryptionState, WIREGUARD_PORT, WireGuardKey};
+pub use crate::routing::peers::{Encapsulation, EncryptionMode, PeerConnection, PeerIpv6, PeerNode, PeerSet};
+pub use crate::routing::wireguard::{EncryptionState, WIREGUARD_PORT, WireGuardKey, has_wireguard};
 pub use crate::services::cluster_ip_namespace::ClusterIpNamespace;
 pub use crate::services::connect_program::{ConnectProgram, ConnectProgramError};
 pub use crate::services::dnat::{DnatCounters, DnatPorts};
@@ -58,16 +59,17 @@ use crate::kernel::netns::NetworkNamespace;
 use crate::pods::ipam::PodIpam;
 use crate::pods::probe_pod::is_probe_pod;
 use crate::routing::paths::{self, NodeInterfaces};
-use crate::routing::peers::PeerSet;
 use crate::routing::vxlan::TunnelUnderlay;
 use crate::services::dnat::DnatState;
 use crate::services::transparent_sockets::TransparentSocketRules;
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::RouteAttribute;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
@@ -228,6 +230,8 @@ pub struct NodeNetwork {
     /// Whether packets between pods of this node pass its packet rules.
     isolates_pods: bool,
     ipam: Mutex<PodIpam>,
+    /// The network namespaces of the pods that were attached since the start, by their IDs.
+    pod_namespaces: Mutex<BTreeMap<String, PathBuf>>,
     /// Allows only one attach or detach at a time. The kernel serialises link changes anyway, and the lock
     /// keeps the steps for one pod in order. The value is whether [`NodeNetwork::retire`] was called.
     attach_lock: tokio::sync::Mutex<bool>,
@@ -306,6 +310,7 @@ impl NodeNetwork {
                 has_client_tunnel_failed: AtomicBool::new(false),
                 isolates_pods,
                 ipam: Mutex::new(ipam),
+                pod_namespaces: Mutex::default(),
                 attach_lock: tokio::sync::Mutex::new(false),
                 peers: tokio::sync::Mutex::new(None),
                 peer_connections: watch::Sender::default(),
@@ -323,29 +328,48 @@ impl NodeNetwork {
 
     /// Routes packets to the pods of exactly these nodes. A node on a directly connected subnet gets a plain
     /// route, and a node behind a router or a VPN is reached through VXLAN. All nodes are tried, and the first error
-    /// is returned.
-    pub async fn set_peers(&self, peers: Vec<PeerNode>) -> Result<(), NetworkError> {
-        self.replace_peers(PeerSet { nodes: peers, is_encrypted: false }).await
-    }
-
-    /// Like [`NodeNetwork::set_peers`], but all nodes are reached through WireGuard, or not at all.
-    /// [`NodeNetwork::encryption_state`] has this node's key afterwards, or the reason why WireGuard does not work.
-    pub async fn set_encrypted_peers(&self, peers: Vec<PeerNode>) -> Result<(), NetworkError> {
-        self.replace_peers(PeerSet { nodes: peers, is_encrypted: true }).await
-    }
-
-    /// Removes the routes to other nodes from before a restart, unless they are encrypted.
-    pub async fn remove_unencrypted_routes(&self) -> Result<(), NetworkError> {
-        match kernel::links::find_link(&self.handle, routing::wireguard::WIREGUARD_INTERFACE).await? {
-            Some(_) => Ok(()),
-            None => self.set_encrypted_peers(Vec::new()).await,
-        }
-    }
-
-    async fn replace_peers(&self, mut peers: PeerSet) -> Result<(), NetworkError> {
+    /// is returned. [`NodeNetwork::encryption_state`] has this node's key afterwards, or the reason why WireGuard does not work.
+    pub async fn set_peers(&self, peers: impl Into<PeerSet>) -> Result<(), NetworkError> {
+        let mut peers = peers.into();
         peers.nodes.truncate(MAX_PEERS);
         let mut current_peers = self.peers.lock().await;
         routing::peers::apply_peers(self, current_peers.insert(peers)).await
+    }
+
+    /// Removes the routes to other nodes from before a restart, unless they are encrypted.
+    pub async fn remove_unencrypted_routes(&self, boundary: ClusterBoundary) -> Result<(), NetworkError> {
+        if let Some(link) =
+            kernel::links::find_link(&self.handle, routing::wireguard::WIREGUARD_INTERFACE).await?
+        {
+            let routes = routing::routes::list_routes(&self.handle, AddressFamily::Inet).await?;
+            if routes.iter().any(|route| route.attributes.contains(&RouteAttribute::Oif(link.header.index))) {
+                return Ok(());
+            }
+        }
+        self.set_peers(PeerSet { nodes: Vec::new(), encryption: EncryptionMode::Required, boundary }).await
+    }
+
+    /// Whether each other node has exchanged encrypted packets with this one.
+    pub async fn have_all_peers_answered(&self) -> bool {
+        let answering_peers = routing::wireguard::read_answering_peers().await.unwrap_or_default();
+        let has_answered =
+            |peer: &PeerNode| peer.wireguard_key.is_some_and(|key| answering_peers.contains(&key));
+        self.peers.lock().await.as_ref().is_some_and(|peers| peers.nodes.iter().all(has_answered))
+    }
+
+    async fn set_pod_mtu(&self, mtu: u32) -> Result<(), NetworkError> {
+        // A pod that is being attached could otherwise keep the earlier MTU.
+        let _attach_lock = self.attach_lock.lock().await;
+        let is_lower = mtu < self.bridge.pod_mtu();
+        self.bridge.set_pod_mtu(&self.handle, mtu).await?;
+        let paths = if is_lower { self.pod_namespaces.lock().clone() } else { BTreeMap::new() };
+        for (pod, path) in paths {
+            let limit = async { pods::pod_links::limit_pod_mtu(&NetworkNamespace::open(&path)?, mtu).await };
+            if let Err(error) = limit.await {
+                tracing::debug!(%pod, error = &error as &dyn std::error::Error, "cannot lower MTU of pod");
+            }
+        }
+        Ok(())
     }
 
     /// Reserves the gateway address for sockets with [`INGRESS_MARK`], and lets the ingress see the addresses of pods that
@@ -438,7 +462,14 @@ impl NodeNetwork {
     /// address and repairs what is missing.
     pub async fn attach_pod(&self, pod_id: &str, netns: &Path) -> Result<Ipv4Addr, NetworkError> {
         pods::pod_links::validate_pod_id(pod_id)?;
-        self.attach_namespace(pod_id, NetworkNamespace::open(netns)?).await
+        let namespace = NetworkNamespace::open(netns)?;
+        self.pod_namespaces.lock().insert(pod_id.to_owned(), netns.to_owned());
+        self.attach_namespace(pod_id, namespace).await
+    }
+
+    /// Drops the packets that the attached pod with this address sends from any other address.
+    pub async fn restrict_pod_sources(&self, address: Ipv4Addr, netns: &Path) -> Result<(), NetworkError> {
+        pods::pod_links::restrict_pod(self, address, &NetworkNamespace::open(netns)?).await
     }
 
     async fn attach_namespace(
@@ -461,6 +492,7 @@ impl NodeNetwork {
         let _attach_lock = self.lock_attachments().await?;
         pods::pod_links::detach_pod(&self.handle, pod_id).await?;
         self.ipam.lock().release_address(pod_id);
+        self.pod_namespaces.lock().remove(pod_id);
         Ok(())
     }
 

@@ -47,6 +47,7 @@ pub use crate::reports::service_report::{FrontendReport, ServiceReport, protocol
 use api_client::ApiClient;
 use api_client::watch::WatchHealth;
 use forwarder::ForwarderLauncher;
+use home_network::HomeNetwork;
 use ipnet::IpNet;
 use machine_monitor::ObjectFaultRegistry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +100,7 @@ pub struct ProxyConfig {
     pub client_address_networks: watch::Receiver<BTreeSet<IpNet>>,
     /// The addresses and pod networks of nodes that do not answer. Their endpoints are used only if a port has no others.
     pub unreachable_networks: watch::Receiver<BTreeSet<IpNet>>,
+    pub home_network: watch::Receiver<HomeNetwork>,
     /// The firewall mark (`SO_MARK`) of sockets that are bound to a client's address. 0: none.
     pub client_address_mark: u32,
     /// Networks whose pods reply to each other directly, past this node. If client and endpoint are both in one
@@ -140,6 +142,7 @@ impl ProxyConfig {
             cluster_cidrs: Vec::new(),
             client_address_networks: watch::channel(BTreeSet::new()).1,
             unreachable_networks: watch::channel(BTreeSet::new()).1,
+            home_network: watch::channel(HomeNetwork::default()).1,
             client_address_mark: 0,
             bridged_networks: Vec::new(),
             protected_ports: Vec::new(),

@@ -56,6 +56,7 @@ pub(crate) async fn run_sync_loop(
             () = addresses.wait_for_change() => {}
             () = wait_for_networks(&mut config.client_address_networks) => {}
             () = wait_for_networks(&mut config.unreachable_networks) => {}
+            () = wait_for_networks(&mut config.home_network) => {}
             // No routes exist without external addresses, and a failed attempt already has a scheduled retry.
             () = wait_for_update(&mut config.route_removals) => sync.must_set_routes |= !sync.routed_frontends.is_empty(),
             () = reporter.wait_for_retry() => {}
@@ -79,6 +80,7 @@ pub(crate) async fn run_sync_loop(
         let started_at = Instant::now();
         let networks = config.client_address_networks.borrow_and_update().clone();
         sync.set_node_networks(addresses.current_addresses(), networks);
+        sync.settings.home_network.clone_from(&config.home_network.borrow_and_update());
         sync.table.set_unreachable_networks(&config.unreachable_networks.borrow_and_update());
         sync.update_table().await;
         for (owner, warning) in sync.table.take_new_warnings() {
@@ -307,7 +309,7 @@ async fn wait_for_update<T>(receiver: &mut Option<Receiver<T>>) {
 }
 
 /// Waits for the next change. Never completes if no more changes can come.
-async fn wait_for_networks(receiver: &mut Receiver<BTreeSet<IpNet>>) {
+async fn wait_for_networks<T>(receiver: &mut Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending().await
     }

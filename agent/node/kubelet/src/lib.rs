@@ -216,8 +216,13 @@ pub trait PodNetwork: Send + Sync + 'static {
     /// such an address after a reboot, it would receive the requests for the former owner until all nodes know the change.
     fn reserve_previous_addresses(&self, _addresses: BTreeMap<String, Ipv4Addr>) {}
     /// Connects a pod's network namespace and returns the pod's IP addresses, its main address first. It returns
-    /// the same addresses for a pod that is connected already.
-    async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, PodNetworkError>;
+    /// the same addresses for a pod that is connected already. A pod that `can_route` may send from other addresses.
+    async fn attach(
+        &self,
+        pod_uid: &str,
+        netns: &Path,
+        can_route: bool,
+    ) -> Result<Vec<IpAddr>, PodNetworkError>;
     /// Disconnects a pod and frees its IP addresses. Does nothing if the pod is not connected.
     async fn detach(&self, pod_uid: &str) -> Result<(), PodNetworkError>;
     /// The UIDs of the connected pods.

@@ -334,7 +334,12 @@ impl ContainerRuntime for FakeRuntime {
 
 #[async_trait::async_trait]
 impl crate::PodNetwork for FakeRuntime {
-    async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, crate::PodNetworkError> {
+    async fn attach(
+        &self,
+        pod_uid: &str,
+        netns: &Path,
+        _can_route: bool,
+    ) -> Result<Vec<IpAddr>, crate::PodNetworkError> {
         assert_eq!(netns, Path::new("/netns").join(pod_uid));
         self.lock_state().attached_pods.insert(pod_uid.to_owned());
         Ok(vec![Ipv4Addr::new(10, 1, 0, 5).into(), Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 5).into()])

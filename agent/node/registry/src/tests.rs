@@ -54,6 +54,7 @@ impl TestRegistry {
             certificate_user: Some(RegistryUser { name: "admin".into(), groups: Vec::new() }),
             is_encrypted: true,
             is_local: false,
+            is_from_home: true,
         };
         let router = registry_router(registry.clone()).layer(Extension(connection));
         Self { registry, router, _settings: settings }

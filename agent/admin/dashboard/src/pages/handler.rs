@@ -14,6 +14,7 @@ use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::monitoring::MonitoringClient;
 use crate::filter::RowFilter;
 use crate::status::DashboardStatus;
+use crate::web::list_permission::ListPermission;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::TokenClient;
 use crate::web::text_access::TextAccess;
@@ -34,8 +35,10 @@ impl HandlerState {
     /// Returns the status with the messages that the API would show to the user of the token.
     pub(crate) async fn status_for_user(&self, filter: RowFilter, token: Option<&str>) -> DashboardStatus {
         let public_status = self.cluster_watcher.current_status(&filter).await;
-        let text_access =
-            TextAccess::review(&self.token_client, token, &public_status.missing_permissions).await;
+        // A search for an address finds nothing at first, and so would ask for no permission.
+        let mut wanted = public_status.missing_permissions.clone();
+        wanted.extend(["Pod", "Service"].map(|kind| ListPermission::new(kind, "")));
+        let text_access = TextAccess::review(&self.token_client, token, &wanted).await;
         if text_access.is_empty() {
             return public_status;
         }

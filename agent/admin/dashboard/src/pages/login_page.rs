@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use axum::body::to_bytes;
-use axum::extract::{Query, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::uri::Authority;
-use http::{HeaderMap, StatusCode, Uri, header};
+use http::{HeaderMap, Method, StatusCode, Uri, header};
 use tokio::time::timeout;
 
 use crate::pages::handler::{HandlerState, html_response, redirect};
@@ -52,16 +52,33 @@ pub(crate) async fn get_login_page(
 pub(crate) async fn sign_in(State(state): State<HandlerState>, request: Request) -> Response {
     let (is_encrypted, is_confidential) = (is_encrypted(&request), is_confidential(&request));
     let client = request.extensions().get::<VisitorAddress>().copied();
+    let is_open = state.config.is_open_to(request.extensions());
     let Some(form) = read_form(request).await else {
         return (StatusCode::BAD_REQUEST, "the form is incomplete\n").into_response();
     };
     let token = form.token.trim();
-    if let Err(error) = check_token(&state, token).await {
+    if let Err(error) = check_token(&state, token, is_open).await {
         let template = login_template(&state, &form.next, is_confidential);
         return html_response(&LoginTemplate { error: &error, ..template });
     }
     let id = state.sessions.start(token, client);
     redirect(local_path(&form.next), session_cookie(Some(id), is_encrypted))
+}
+
+/// Starts a session with a link of `kube-config sign-in`. Programs that only test a link send HEAD, and do not use it up.
+pub(crate) async fn follow_link(
+    State(state): State<HandlerState>,
+    Path(code): Path<String>,
+    request: Request,
+) -> Response {
+    let token = (request.method() == Method::GET).then(|| state.sessions.use_link(&code)).flatten();
+    let Some(token) = token else {
+        let error = "This link was used before, or has expired. Create another one with: kube-config sign-in";
+        let page = LoginTemplate { error, has_form: false, ..login_template(&state, "/", true) };
+        return (StatusCode::FORBIDDEN, html_response(&page)).into_response();
+    };
+    let id = state.sessions.start(&token, request.extensions().get::<VisitorAddress>().copied());
+    redirect("/", session_cookie(Some(id), is_encrypted(&request)))
 }
 
 /// Ends the session, and deletes the browser's cookie.
@@ -71,11 +88,11 @@ pub(crate) async fn sign_out(State(state): State<HandlerState>, headers: HeaderM
 }
 
 /// Returns the reason for users if the token cannot be used for these pages.
-async fn check_token(state: &HandlerState, token: &str) -> Result<(), String> {
+async fn check_token(state: &HandlerState, token: &str, is_open: bool) -> Result<(), String> {
     if !is_token(token) {
         return Err("This is not a token.".to_owned());
     }
-    let result = match state.config.is_open() {
+    let result = match is_open {
         true => state.token_client.verify_token(token).await.map(|()| true),
         false => state.token_client.has_permission(token, RequiredPermission::ListAllPods).await,
     };
@@ -132,7 +149,9 @@ fn is_confidential(request: &Request) -> bool {
     let client = request.extensions().get::<VisitorAddress>();
     is_encrypted(request)
         || client.is_some_and(|client| client.0.to_canonical().is_loopback())
-        || request.headers().get("x-forwarded-proto").is_some_and(|scheme| scheme == "https")
+        || ["x-forwarded-proto", "x-scheme"]
+            .iter()
+            .any(|name| request.headers().get(*name).is_some_and(|scheme| scheme == "https"))
 }
 
 fn is_encrypted(request: &Request) -> bool {

@@ -57,7 +57,8 @@ pub(crate) async fn get_node_page(
         config: &state.config,
         name: &name,
         page_path: format!("/nodes/{encoded_name}"),
-        hides_text: view.missing_permissions.contains(&ListPermission::new("Node", "")),
+        hides_text: view.missing_permissions.contains(&ListPermission::new("Pod", ""))
+            || view.missing_permissions.contains(&ListPermission::new("Node", "")),
         node,
         machine,
         view: &view,

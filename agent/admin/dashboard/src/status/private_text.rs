@@ -1,15 +1,20 @@
 //! Removes the text that comes from containers and objects, unless the API would show it to the viewer. Such text can
-//! contain secrets: the output of a probe, or the path of a webhook.
+//! contain secrets: the output of a probe, or the path of a webhook. Images, versions and internal addresses are removed
+//! too, because they tell an intruder what to attack.
 
 use std::collections::BTreeSet;
 
 use problems::machines::MachineCache;
-use problems::rows::{EventRow, PodRow};
+use problems::rows::{EventRow, NodeRow, PodRow};
 use problems::{ClusterProblem, Diagnosis};
+use update_bundle::UPDATE_CHECK_FAILED;
 
 use super::DashboardStatus;
 use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;
+
+/// Replaces the version of an available update.
+pub(crate) const HIDDEN_VERSION: &str = "newer";
 
 /// A problem does not say which object its detail comes from, so a viewer has to be allowed to list all these kinds.
 const KINDS_WITH_PROBLEMS: [&str; 10] = [
@@ -61,9 +66,26 @@ impl<'a> TextRedactor<'a> {
 
     pub(crate) fn redact_pod(&mut self, pod: &mut PodRow) {
         self.redact_diagnosis(pod.problem.as_mut(), &["Pod", "Event"], &pod.namespace);
+        for text in pod.containers.iter_mut().map(|container| &mut container.image).chain([&mut pod.pod_ip]) {
+            self.redact(text, [ListPermission::new("Pod", &pod.namespace)]);
+        }
     }
 
-    /// Covers all tables except the events, which lose their text before the filter can search it.
+    /// The role `view` does not include nodes, so the permission to list all pods shows their versions and addresses.
+    pub(super) fn redact_node(&mut self, node: &mut NodeRow) {
+        self.redact_diagnosis(node.problem.as_mut(), &["Node"], "");
+        let permission = ListPermission::new("Pod", "");
+        if !self.access.allows(&permission) {
+            self.missing_permissions.insert(permission);
+            (node.kubelet_version, node.kernel_version, node.os_image, node.addresses) = Default::default();
+            if let Some(version) = node.update_available.as_mut().filter(|text| *text != UPDATE_CHECK_FAILED)
+            {
+                HIDDEN_VERSION.clone_into(version);
+            }
+        }
+    }
+
+    /// Covers all tables except the nodes and the events, which lose their text before other parts of the status use it.
     pub(super) fn redact_status(&mut self, status: &mut DashboardStatus, machines: &MachineCache) {
         for problem in status.problems.rows.iter_mut().map(|row| &mut row.problem) {
             let sources = problem_sources(problem, machines);
@@ -72,8 +94,8 @@ impl<'a> TextRedactor<'a> {
         for fault in status.machines.iter_mut().flat_map(|machine| &mut machine.report.object_faults) {
             self.redact(&mut fault.detail, [ListPermission::new(&fault.kind, &fault.namespace)]);
         }
-        for node in &mut status.nodes.rows {
-            self.redact_diagnosis(node.problem.as_mut(), &["Node"], "");
+        for service in &mut status.services.rows {
+            self.redact(&mut service.cluster_ip, [ListPermission::new("Service", &service.namespace)]);
         }
         for pod in &mut status.pods.rows {
             self.redact_pod(pod);

@@ -59,7 +59,7 @@ impl EventStream {
 }
 
 /// Opens an event stream, or answers 503 if there are already `MAX_EVENT_STREAMS`.
-pub(crate) fn event_stream_response(state: &HandlerState) -> Response {
+pub(crate) fn event_stream_response(state: &HandlerState, is_open: bool) -> Response {
     let Ok(permit) = state.stream_permits.clone().try_acquire_owned() else {
         let retry = [(header::RETRY_AFTER, "30")];
         return (StatusCode::SERVICE_UNAVAILABLE, retry, "too many viewers: reload the page instead\n")
@@ -80,7 +80,7 @@ pub(crate) fn event_stream_response(state: &HandlerState) -> Response {
         let event = event_stream.next().await?;
         Some((Ok::<_, Infallible>(event), event_stream))
     });
-    let (is_open, mut allows_anonymous) = (state.config.is_open(), state.config.allows_anonymous.clone());
+    let mut allows_anonymous = state.config.allows_anonymous.clone();
     let stream = stream.take_until(async move {
         if !is_open {
             sleep(MAX_SIGNED_IN_DURATION).await;

@@ -14,20 +14,6 @@ use crate::ConfiguredHostNames;
 use crate::pages::handler::{HandlerState, UserToken};
 use crate::web::sign_in::RequiredPermission;
 
-/// No web site can register a name below these domains. Routers and cluster DNS use them.
-const LOCAL_DOMAINS: [&str; 10] = [
-    "*.localhost",
-    "*.local",
-    "*.localdomain",
-    "*.lan",
-    "*.home",
-    "*.home.arpa",
-    "*.internal",
-    "*.fritz.box",
-    "*.speedport.ip",
-    "*.svc",
-];
-
 pub(crate) async fn refuse_foreign_host(
     State(state): State<HandlerState>,
     UserToken(token): UserToken,
@@ -36,7 +22,7 @@ pub(crate) async fn refuse_foreign_host(
 ) -> Response {
     // A browser sends no session to a foreign name, so pages that need a token are safe. Prometheus may know a node
     // by any name, and the metrics have no text of objects.
-    if !state.config.is_open() || request.uri().path() == "/metrics" {
+    if !state.config.is_open_to(request.extensions()) || request.uri().path() == "/metrics" {
         return next.run(request).await;
     }
     let authority = match request.headers().get(header::HOST) {
@@ -50,9 +36,10 @@ pub(crate) async fn refuse_foreign_host(
         Err(_) => return (StatusCode::BAD_REQUEST, "the header Host is not valid\n").into_response(),
     };
     let configured_names = request.extensions().get::<ConfiguredHostNames>().cloned();
+    // A browser sends a session only to the name at which its user has signed in, so another web site has no token.
     if is_local_host(&host)
         || configured_names.is_some_and(|names| names.0().iter().any(|name| matches_name(&host, name)))
-        || is_signed_in(&state, token.as_deref()).await
+        || state.token_client.allows(token.as_deref(), RequiredPermission::ListAllPods).await
         || state.cluster_watcher.is_published_host(&host).await
     {
         return next.run(request).await;
@@ -65,17 +52,9 @@ pub(crate) async fn refuse_foreign_host(
     (StatusCode::FORBIDDEN, message).into_response()
 }
 
-/// A browser sends a session only to the name at which its user has signed in, so another web site has no token.
-async fn is_signed_in(state: &HandlerState, token: Option<&str>) -> bool {
-    let Some(token) = token else { return false };
-    state.token_client.has_permission(token, RequiredPermission::ListAllPods).await == Ok(true)
-}
-
 /// Whether the host is an address, or a name that only the local network can resolve.
 fn is_local_host(host: &str) -> bool {
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || !host.contains('.')
-        || LOCAL_DOMAINS.iter().any(|domain| matches_host_pattern(host, domain))
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || home_network::is_home_name(host)
 }
 
 fn matches_name(host: &str, name: &str) -> bool {

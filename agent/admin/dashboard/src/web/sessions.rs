@@ -2,10 +2,12 @@
 //! ports of a node, so other programs there see it.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
+use tokio::time::Instant;
 
 use crate::VisitorAddress;
 use crate::web::sign_in::is_token;
@@ -14,9 +16,14 @@ const SESSION_COOKIE: &str = "bramble-session";
 /// A new session ends the oldest one if there are already so many.
 const MAX_SESSIONS: usize = 64;
 
-/// The sessions since the start of the agent, oldest first.
+/// The sessions since the start of the agent, and the links that start one.
 #[derive(Default)]
-pub(crate) struct SessionStore(Mutex<VecDeque<Session>>);
+pub struct SessionStore {
+    /// Oldest first.
+    sessions: Mutex<VecDeque<Session>>,
+    /// The ID is the code of the link.
+    links: Mutex<Vec<(Session, Instant)>>,
+}
 
 struct Session {
     id: u128,
@@ -33,10 +40,25 @@ impl Session {
 }
 
 impl SessionStore {
+    /// Returns the path of a link that starts a session with this token. It works once, and only within `lifetime`.
+    pub fn create_link(&self, token: String, lifetime: Duration) -> String {
+        let (id, now, mut links) = (rand::random(), Instant::now(), self.links.lock());
+        links.retain(|(_, expiry)| now < *expiry);
+        links.push((Session { id, token, client: None }, now + lifetime));
+        format!("/login/{id:032x}")
+    }
+
+    /// Returns the token of a link, and makes the link invalid.
+    pub(crate) fn use_link(&self, code: &str) -> Option<String> {
+        let (id, mut links) = (u128::from_str_radix(code, 16).ok()?, self.links.lock());
+        let index = links.iter().position(|(link, expiry)| link.has_id(id) && Instant::now() < *expiry)?;
+        Some(links.swap_remove(index).0.token)
+    }
+
     /// Starts a session, and returns its ID.
     pub(crate) fn start(&self, token: &str, client: Option<VisitorAddress>) -> u128 {
         let id = rand::random();
-        let mut sessions = self.0.lock();
+        let mut sessions = self.sessions.lock();
         if sessions.len() >= MAX_SESSIONS {
             sessions.pop_front();
         }
@@ -47,7 +69,7 @@ impl SessionStore {
     /// Ends the session of a request.
     pub(crate) fn end(&self, headers: &HeaderMap) {
         let Some(id) = session_id(headers) else { return };
-        self.0.lock().retain(|session| !session.has_id(id));
+        self.sessions.lock().retain(|session| !session.has_id(id));
     }
 
     /// Returns the token of a request: from the header that programs send, or from the browser's session.
@@ -61,7 +83,7 @@ impl SessionStore {
             return Some(token.trim()).filter(|token| is_token(token)).map(str::to_owned);
         }
         let id = session_id(headers)?;
-        let sessions = self.0.lock();
+        let sessions = self.sessions.lock();
         let session = sessions.iter().find(|session| session.has_id(id) && session.client == client)?;
         Some(session.token.clone())
     }
@@ -117,7 +139,7 @@ mod tests {
         for _ in 0..=MAX_SESSIONS {
             sessions.start("abc", None);
         }
-        assert_eq!(sessions.0.lock().len(), MAX_SESSIONS);
+        assert_eq!(sessions.sessions.lock().len(), MAX_SESSIONS);
     }
 
     #[test]

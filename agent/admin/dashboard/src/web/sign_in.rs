@@ -77,6 +77,12 @@ impl TokenClient {
         Self { api, reviews: Mutex::default() }
     }
 
+    /// False without a token, and if the API cannot confirm the permission.
+    pub(crate) async fn allows(&self, token: Option<&str>, permission: RequiredPermission) -> bool {
+        let Some(token) = token else { return false };
+        self.has_permission(token, permission).await == Ok(true)
+    }
+
     /// Returns whether the API gives this token a permission. The result is remembered for a short time.
     pub(crate) async fn has_permission(
         &self,

@@ -1,4 +1,4 @@
-//! The settings that each node acts on. Its `config.toml` can also have them, except for `certificates`.
+//! The settings that each node acts on. Its `config.toml` can also have most of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,8 @@ use cluster_settings::{ANONYMOUS_FIELD, SettingValues, top_level_name};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-const IMMEDIATE_FIELDS: [&str; 4] = ["statusPage", "registries", "volumes", "certificates"];
+const IMMEDIATE_FIELDS: [&str; 6] =
+    ["homeNetworks", "podNetwork", "statusPage", "registries", "volumes", "certificates"];
 /// A node restarts its services after a change of these fields.
 const START_FIELDS: [&str; 6] = [
     "nodeMonitorGraceSeconds",

@@ -6,6 +6,7 @@ pub(crate) mod image;
 pub mod ingress_classes;
 pub mod ingress_service;
 pub(crate) mod object_references;
+pub mod pod_encryption;
 pub mod pod_gateways;
 pub(crate) mod pod_trimming;
 pub mod policy_type_check;

@@ -313,6 +313,7 @@ impl NodeStarter<'_> {
             members: self.plane.members.clone(),
             address_settings: self.floating_addresses.settings.subscribe(),
             sharing: image_sharing,
+            visitors: self.visitor_check(),
             stream_handlers: self.plane.stream_handlers.clone(),
         };
         self.spawner.spawn_until_shutdown(cluster_images.run());

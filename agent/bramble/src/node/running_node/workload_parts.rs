@@ -23,10 +23,11 @@ use crate::maintenance::ledger::LedgerService;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
-use crate::networking::ingress_rules;
+use crate::networking::home_network::HomeNetworkTask;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
+use crate::networking::sites::ingress_rules;
 use crate::networking::unreachable_nodes;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
@@ -72,12 +73,14 @@ impl NodeStarter<'_> {
             self.state.clone(),
             self.files.clone(),
             self.config,
+            self.settings,
             policy_enforcer_handle,
         )
         .await?;
         if let Some(network) = pod_network.current_network() {
             policy_enforcer.add_existing_pods(network.addresses_of_pods());
         }
+        self.start_home_network(&pod_network_controller, site_ports.clone());
         let policy_client = self.client.with_progress(&self.progress.policies);
         self.spawner.spawn_until_shutdown(policy_enforcer.run(policy_client, site_ports));
         let client_address_networks = watch::Sender::default();
@@ -130,6 +133,26 @@ impl NodeStarter<'_> {
             self.spawner.faults.clone(),
         ));
         Ok((pod_network, client_address_receiver, prober))
+    }
+
+    fn start_home_network(&self, pod_network: &PodNetworkController, site_ports: watch::Receiver<SitePorts>) {
+        let task = HomeNetworkTask {
+            node_name: self.state.member.name.clone(),
+            client: self.client.clone(),
+            nodes: pod_network.nodes.clone(),
+            node_changes: pod_network.subscribe_to_node_changes(),
+            settings: self.settings.subscribe(),
+            floating_addresses: self.floating_addresses.settings.subscribe(),
+            site_ports,
+            cluster_ranges: [self.state.settings.cluster_cidrs(), self.state.settings.service_cidrs()]
+                .concat(),
+            agent_ports: [self.config.status_port, registry::REGISTRY_PORT],
+            home_network: self.home_network.clone(),
+        };
+        self.spawner.spawn_with_restart("home-network", move |shutdown| {
+            let run = shutdown.run_until_cancelled_owned(task.clone().run());
+            async { run.await.unwrap_or(Ok(())) }
+        });
     }
 
     pub(super) fn create_health_check(
@@ -258,12 +281,13 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
     }
 
-    pub(super) fn start_ingress(&self) -> watch::Receiver<SitePorts> {
+    pub(super) fn start_ingress(&self) -> Result<watch::Receiver<SitePorts>> {
         let supervisor = self.progress.ingress.clone();
         let site_ports = supervisor.subscribe_to_ports();
         let client = self.client.with_progress(&self.progress.ingress_demand);
+        self.spawner.spawn_until_shutdown(supervisor.open_api_socket(self.plane.client.clone())?);
         self.spawner.spawn_until_shutdown(supervisor.run(client, self.unreachable_networks.subscribe()));
-        site_ports
+        Ok(site_ports)
     }
 
     /// Starts the proxy and cluster DNS. Both listen in the network namespace that receives packets to the
@@ -292,6 +316,7 @@ impl NodeStarter<'_> {
             protected_ports: vec![self.config.api_port, self.config.kubelet_port],
             client_address_networks,
             unreachable_networks: self.unreachable_networks.subscribe(),
+            home_network: self.home_network.subscribe(),
             client_address_mark: network::CLIENT_ADDRESS_MARK,
             watch_health: self.watch_health.clone(),
             load_balancer_addresses: self.floating_addresses.load_balancers.clone(),
@@ -368,6 +393,7 @@ impl NodeStarter<'_> {
             listener,
             certificates.server_config()?,
             router,
+            self.visitor_check(),
             self.spawner.shutdown.clone(),
         ));
         Ok(problems)

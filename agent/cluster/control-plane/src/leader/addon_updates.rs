@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use api_client::ApiClient;
 use manifests::AddonSettings;
+use store::Kv;
 use sys::Backoff;
 use tokio::time::sleep;
 
@@ -14,12 +15,23 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// From this pause on, a failure is more than the start of a leader.
 const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Updates everything once, and then waits forever: only a new agent brings other versions.
-pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings) {
+/// Updates everything once, and again after each change of the cluster's settings. Never returns.
+pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings, kv: impl Kv) {
     // A trial system may be rolled back.
     upgrade::wait_until_trial_ends().await;
+    loop {
+        let revision = kv.revision();
+        update_until_done(&client, settings).await;
+        if let Ok(mut changes) = kv.watch(cluster_settings::OBJECT_STORE_KEY, revision) {
+            changes.next().await;
+        }
+        sleep(MIN_RETRY_DELAY).await;
+    }
+}
+
+async fn update_until_done(client: &ApiClient, settings: AddonSettings) {
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-    while let Err(error) = update_addons(&client, settings).await {
+    while let Err(error) = update_addons(client, settings).await {
         let retry_delay = backoff.next_delay();
         if retry_delay < REPORTED_RETRY_DELAY {
             tracing::debug!(error = format_args!("{error:#}"), "cannot update add-ons yet");
@@ -28,7 +40,6 @@ pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings) {
         }
         sleep(retry_delay).await;
     }
-    std::future::pending().await
 }
 
 async fn update_addons(client: &ApiClient, settings: AddonSettings) -> Result<()> {

@@ -217,7 +217,7 @@ impl LeaderTasks {
         let signer =
             crate::keys::csr_signer::run_csr_signer(Arc::new(self.cluster_keys.kv.clone()), client.clone());
         let signer = run_unless(!self.options.run_controllers, signer);
-        let addons = keep_addons_updated(client.clone(), self.settings.addons);
+        let addons = keep_addons_updated(client.clone(), self.settings.addons, self.cluster_keys.kv.clone());
         // Without nodes, no pods can run.
         let has_nodes = self.options.api_addresses.is_empty();
         let addons = run_unless(!has_nodes, addons);

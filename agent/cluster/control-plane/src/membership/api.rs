@@ -21,6 +21,7 @@ use cluster::join::{
 use cluster::members::{ClusterMember, new_raft_id, newest_common_log_format};
 use cluster::pki::{CertificateSubject, MASTERS_GROUP};
 use http::{Method, Request, Response, StatusCode};
+use resources::rules::pod_encryption::{REQUIRED_ANNOTATION, TURN_OFF_ADVICE};
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
 use sys::unix_now;
 use tokio::sync::{Semaphore, watch};
@@ -70,6 +71,14 @@ struct MembershipApiInner {
     /// Deletes the Node object of a member that leaves.
     api: ApiServer,
     exporter: StateExporter,
+}
+
+fn is_pod_traffic_encrypted(kv: &dyn Kv) -> bool {
+    let mut nodes = kv.list("/registry/core/nodes/", None, 0).records.into_iter();
+    nodes.any(|record| {
+        let node: serde_json::Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        node["metadata"]["annotations"][REQUIRED_ANNOTATION].is_string()
+    })
 }
 
 /// The status and text of an error response.
@@ -229,6 +238,13 @@ impl MembershipApi {
             .settings
             .check_no_overlap(&request.networks)
             .map_err(|e| (StatusCode::CONFLICT, e.to_string()))?;
+        if request.lacks_wireguard && is_pod_traffic_encrypted(&*inner.kv) {
+            let text = format!(
+                "this node's kernel lacks WireGuard, with which the cluster encrypts the packets of pods: use a kernel \
+                 that has the module wireguard, or {TURN_OFF_ADVICE} and remove `encrypt_pod_traffic` from each config.toml"
+            );
+            return Err((StatusCode::CONFLICT, text));
+        }
         let record = inner.kv.get(&format!("{MEMBER_KEY_PREFIX}{}", request.name));
         let existing_member: Option<ClusterMember> =
             record.as_ref().and_then(|r| serde_json::from_slice(&r.value).ok());

@@ -354,7 +354,8 @@ fn find_cluster_wide_problem(
         let message = "on the addresses of nodes, the ingress answers only at its own ports. Use those, or an address pool";
         return Some(PortProblem { reason: PORT_UNAVAILABLE, message: message.to_owned() });
     }
-    let ingress = cx.cluster.services.get(INGRESS_NAMESPACE, INGRESS_SERVICE_NAME).filter(|_| protocol == "TCP");
+    let ingress =
+        cx.cluster.services.get(INGRESS_NAMESPACE, INGRESS_SERVICE_NAME).filter(|_| protocol == "TCP");
     let reservation = ingress.and_then(|ingress| port_reservations(ingress).remove(&number.try_into().ok()?));
     if let Some(holder) = reservation.as_ref().filter(|holder| **holder != reservation_name(service)) {
         return Some(PortProblem::used_by(format_args!(

@@ -1,4 +1,4 @@
-# Dashboards at port 3000 of every node. Any client that reaches the port can view them, as with the status pages.
+# Dashboards at port 3000 of every node. They need a sign-in if the status pages do.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: grafana, namespace: monitoring}
@@ -49,7 +49,7 @@ spec:
           [ -s /var/lib/grafana/password ] || head -c 15 /dev/urandom | base64 >/var/lib/grafana/password
           GF_SECURITY_ADMIN_PASSWORD=$(cat /var/lib/grafana/password) exec /run.sh
         env:
-        - {name: GF_AUTH_ANONYMOUS_ENABLED, value: "true"}
+        - {name: GF_AUTH_ANONYMOUS_ENABLED, value: "ALLOWS_ANONYMOUS"}
         - {name: GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH, value: /etc/grafana/bramble/nodes.json}
         # Nothing is sent to or downloaded from Grafana's servers.
         - {name: GF_ANALYTICS_REPORTING_ENABLED, value: "false"}

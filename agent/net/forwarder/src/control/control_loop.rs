@@ -8,12 +8,14 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
+use confinement::Confinement;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-use crate::control::handover;
+use crate::control::handover::{self, ReceivedState};
 use crate::control::service_forwarder::ServiceForwarder;
 use crate::frontend::client_address;
+use crate::frontend::namespaces::SocketNamespaces;
 use crate::protocol::client::REQUEST_TIMEOUT;
 use crate::protocol::forwarder_end::stop_forwarder;
 use crate::protocol::message_stream::MessageStream;
@@ -25,18 +27,29 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs the forwarder until it is stopped or replaced. Requests come through `first_connection` and the socket at
 /// `path`. If a forwarder runs there, this one takes over from it first. Must be called in the network namespace of the
 /// node.
-pub fn run_forwarder(path: &Path, first_connection: UnixStream) -> io::Result<()> {
+///
+/// With the namespace of the cluster IPs, the calling thread is confined before it reads from any client. It has to be the
+/// only thread of its process then.
+pub fn run_forwarder(
+    path: &Path,
+    first_connection: UnixStream,
+    service_namespace: Option<OwnedFd>,
+) -> io::Result<()> {
+    let prepare_namespaces = || match service_namespace {
+        Some(namespace) => SocketNamespaces::confined(&namespace, Confinement::FORWARDER),
+        None => Ok(SocketNamespaces::default()),
+    };
     client_address::enable_port_reuse();
     let (listener, forwarder) = match take_over(path) {
-        Some(state) => state,
-        None => (bind_control_socket(path)?, ServiceForwarder::new()?),
+        Some((listener, state)) => (listener, state.start_forwarder(prepare_namespaces()?)?),
+        None => (bind_control_socket(path)?, ServiceForwarder::new(prepare_namespaces()?)?),
     };
     let connections = vec![MessageStream::new(first_connection, MESSAGE_TIMEOUT)?];
-    ControlLoop { listener, connections, forwarder }.run(path)
+    ControlLoop { listener, connections, forwarder }.run()
 }
 
 /// Returns `None` if no forwarder runs, or if it cannot hand over. In that case it is stopped.
-fn take_over(path: &Path) -> Option<(UnixListener, ServiceForwarder)> {
+fn take_over(path: &Path) -> Option<(UnixListener, ReceivedState)> {
     let mut old_forwarder = MessageStream::connect(path, REQUEST_TIMEOUT).ok()?;
     match handover::receive_from(&mut old_forwarder) {
         Ok(state) => Some(state),
@@ -68,13 +81,12 @@ struct ControlLoop {
 enum NextStep {
     Continue,
     CloseConnection,
+    /// The process closes its sockets, and reports that through the connection.
     Stop,
-    /// Another process has everything. This one closes its copies, and reports that through the connection.
-    Release,
 }
 
 impl ControlLoop {
-    fn run(mut self, path: &Path) -> io::Result<()> {
+    fn run(mut self) -> io::Result<()> {
         loop {
             let are_ready = self.wait_for_requests()?;
             for (index, is_ready) in are_ready.iter().enumerate().skip(1).rev() {
@@ -87,17 +99,15 @@ impl ControlLoop {
                     NextStep::Continue => self.connections.push(connection),
                     NextStep::CloseConnection => {}
                     NextStep::Stop => {
-                        let _ = fs::remove_file(path);
-                        self.forwarder.stop();
-                        // The agent waits until all sockets are closed.
-                        return connection.send(&ForwarderResponse::Done, &[]);
-                    }
-                    NextStep::Release => {
+                        // The agent or the next forwarder waits until all sockets are closed.
                         drop(self.listener);
                         self.forwarder.stop();
                         return connection.send(&ForwarderResponse::Done, &[]);
                     }
                 }
+            }
+            if self.forwarder.namespaces.has_failed {
+                return Err(io::Error::other("the network namespace of the cluster IPs was replaced"));
             }
             if are_ready.first() == Some(&true) {
                 match self.listener.accept() {
@@ -136,7 +146,7 @@ impl ControlLoop {
             ForwarderRequest::Stop => NextStep::Stop,
             ForwarderRequest::TakeOver => {
                 match handover::send_to(&mut self.forwarder, &self.listener, connection) {
-                    Ok(()) => NextStep::Release,
+                    Ok(()) => NextStep::Stop,
                     Err(error) => {
                         tracing::warn!(%error, "cannot hand over to another forwarder, continuing");
                         NextStep::CloseConnection

@@ -23,6 +23,7 @@ use crate::control::kept_sockets::KeptSocketKey;
 use crate::control::service_forwarder::ServiceForwarder;
 use crate::frontend::counters::TrafficStatistics;
 use crate::frontend::listeners::ListenerId;
+use crate::frontend::namespaces::SocketNamespaces;
 use crate::frontend::socket_binding::SocketBinding;
 use crate::frontend::state::{FrontendState, OpenConnection, SelectedEndpoint};
 use crate::protocol::message_stream::{MAX_MESSAGE_FDS, MessageStream};
@@ -133,7 +134,6 @@ pub(crate) fn send_to(
     match confirmation {
         Ok(Some((ForwarderResponse::Done, _))) => Ok(()),
         other => {
-            forwarder.namespaces.enter_node()?;
             forwarder.pool.resume(workers)?;
             other?;
             Err(io::Error::other("the other forwarder has not confirmed"))
@@ -291,7 +291,7 @@ fn describe_connection(client: &TcpClient) -> Option<(ConnectionRecord, Vec<Borr
 
 /// Everything that the old process has sent.
 #[derive(Debug, Default)]
-struct ReceivedState {
+pub(crate) struct ReceivedState {
     general: GeneralRecord,
     control_listener: Option<OwnedFd>,
     service_namespace: Option<OwnedFd>,
@@ -303,8 +303,8 @@ struct ReceivedState {
     udp_flows: Vec<(UdpFlowRecord, OwnedFd)>,
 }
 
-/// Takes over from a running forwarder. Returns the socket for requests, and the forwarder, which runs already.
-pub(crate) fn receive_from(stream: &mut MessageStream) -> io::Result<(UnixListener, ServiceForwarder)> {
+/// Takes over from a running forwarder. Returns the socket for requests, and the state for [`ReceivedState::start_forwarder`].
+pub(crate) fn receive_from(stream: &mut MessageStream) -> io::Result<(UnixListener, ReceivedState)> {
     stream.send(&ForwarderRequest::TakeOver, &[])?;
     let mut state = ReceivedState::default();
     loop {
@@ -323,7 +323,7 @@ pub(crate) fn receive_from(stream: &mut MessageStream) -> io::Result<(UnixListen
     stream.send(&ForwarderResponse::Done, &[])?;
     // The old process closes its copies. If it ends earlier, the kernel does.
     let _ = stream.receive::<ForwarderResponse>();
-    Ok((control_listener.into(), state.start_forwarder()?))
+    Ok((control_listener.into(), state))
 }
 
 impl ReceivedState {
@@ -356,13 +356,13 @@ impl ReceivedState {
         Ok(())
     }
 
-    fn start_forwarder(self) -> io::Result<ServiceForwarder> {
+    pub(crate) fn start_forwarder(self, namespaces: SocketNamespaces) -> io::Result<ServiceForwarder> {
         let now = Instant::now();
         let shared = Arc::new(ForwarderShared::default());
         shared.traffic(Protocol::Tcp).add(&self.general.tcp);
         shared.traffic(Protocol::Udp).add(&self.general.udp);
         shared.tcp_bytes.store(self.general.tcp_bytes, Ordering::Relaxed);
-        let mut forwarder = ServiceForwarder::with_workers(shared.clone(), Vec::new())?;
+        let mut forwarder = ServiceForwarder::with_workers(shared.clone(), Vec::new(), namespaces)?;
         let (settings, namespace) = (self.general.settings, self.service_namespace);
         forwarder.configure(settings.clone(), namespace)?;
         for record in self.frontends {
@@ -418,7 +418,7 @@ impl ReceivedState {
         for (key, socket) in self.kept_sockets {
             forwarder.kept_sockets.add(key, socket);
         }
-        forwarder.listeners.apply_settings(&settings, &mut forwarder.pool, &mut forwarder.namespaces);
+        forwarder.listeners.apply_settings(&settings, &mut forwarder.pool, &forwarder.namespaces);
         Ok(forwarder)
     }
 }

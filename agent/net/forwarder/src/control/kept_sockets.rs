@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 
 use serde::{Deserialize, Serialize};
 
-use crate::frontend::listening_socket::open_listening_socket;
+use crate::frontend::namespaces::SocketNamespaces;
 use crate::protocol::rules::Protocol;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,12 +21,16 @@ pub(crate) struct KeptSocketKey {
 pub(crate) struct KeptSockets(Vec<(KeptSocketKey, OwnedFd)>);
 
 impl KeptSockets {
-    /// Returns the socket that was opened before, or opens it in the network namespace of the calling thread.
-    pub(crate) fn get_or_open(&mut self, key: KeptSocketKey) -> io::Result<OwnedFd> {
+    /// Returns the socket that was opened before, or opens it.
+    pub(crate) fn get_or_open(
+        &mut self,
+        key: KeptSocketKey,
+        namespaces: &SocketNamespaces,
+    ) -> io::Result<OwnedFd> {
         if let Some((_, socket)) = self.0.iter().find(|(existing, _)| *existing == key) {
             return socket.try_clone();
         }
-        let socket = open_listening_socket(key.protocol, key.address)?;
+        let socket = namespaces.open_socket(key.protocol, key.address, key.in_service_namespace)?;
         let copy = socket.try_clone()?;
         self.0.push((key, socket));
         Ok(copy)

@@ -2,7 +2,7 @@
 
 use crate::control::kept_sockets::{KeptSocketKey, KeptSockets};
 use crate::frontend::listeners::FrontendListeners;
-use crate::frontend::namespaces::ControlThreadNamespaces;
+use crate::frontend::namespaces::SocketNamespaces;
 use crate::protocol::rules::Protocol;
 use crate::protocol::settings::ForwarderSettings;
 use crate::protocol::{
@@ -23,21 +23,25 @@ pub(crate) struct ServiceForwarder {
     pub(crate) shared: Arc<ForwarderShared>,
     pub(crate) listeners: FrontendListeners,
     pub(crate) pool: WorkerPool,
-    pub(crate) namespaces: ControlThreadNamespaces,
+    pub(crate) namespaces: SocketNamespaces,
     pub(crate) kept_sockets: KeptSockets,
 }
 
 impl ServiceForwarder {
     /// Starts without any rule, in the network namespace of the calling thread.
-    pub(crate) fn new() -> io::Result<Self> {
+    pub(crate) fn new(namespaces: SocketNamespaces) -> io::Result<Self> {
         let shared = Arc::new(ForwarderShared::default());
         let workers = create_workers(&shared)?;
-        Self::with_workers(shared, workers)
+        Self::with_workers(shared, workers, namespaces)
     }
 
-    pub(crate) fn with_workers(shared: Arc<ForwarderShared>, workers: Vec<Worker>) -> io::Result<Self> {
+    pub(crate) fn with_workers(
+        shared: Arc<ForwarderShared>,
+        workers: Vec<Worker>,
+        namespaces: SocketNamespaces,
+    ) -> io::Result<Self> {
         Ok(Self {
-            namespaces: ControlThreadNamespaces::new()?,
+            namespaces,
             pool: WorkerPool::start(shared.clone(), workers)?,
             shared,
             listeners: FrontendListeners::default(),
@@ -53,7 +57,7 @@ impl ServiceForwarder {
         self.set_service_namespace(service_namespace)?;
         if *self.shared.settings() != settings {
             self.shared.set_settings(settings.clone());
-            self.listeners.apply_settings(&settings, &mut self.pool, &mut self.namespaces);
+            self.listeners.apply_settings(&settings, &mut self.pool, &self.namespaces);
         }
         Ok(())
     }
@@ -67,7 +71,7 @@ impl ServiceForwarder {
     }
 
     pub(crate) fn change_rules(&mut self, changes: RuleChanges) -> Vec<BindFailure> {
-        self.listeners.apply_changes(changes, &self.shared, &mut self.pool, &mut self.namespaces)
+        self.listeners.apply_changes(changes, &self.shared, &mut self.pool, &self.namespaces)
     }
 
     /// Returns a socket that outlives the agent. `namespace` is that of the cluster IPs, or `None` for the node's.
@@ -80,11 +84,9 @@ impl ServiceForwarder {
         let in_service_namespace = namespace.is_some();
         if in_service_namespace {
             self.set_service_namespace(namespace)?;
-            self.namespaces.enter_service()?;
-        } else {
-            self.namespaces.enter_node()?;
         }
-        self.kept_sockets.get_or_open(KeptSocketKey { protocol, address, in_service_namespace })
+        self.kept_sockets
+            .get_or_open(KeptSocketKey { protocol, address, in_service_namespace }, &self.namespaces)
     }
 
     pub(crate) fn keep_socket(

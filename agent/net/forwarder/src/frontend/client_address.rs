@@ -46,6 +46,8 @@ pub(crate) fn open_endpoint_socket(
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     if let Some(source) = settings.preserved_client_address(client, endpoint.ip()) {
         bind_to_client_address(&socket, source, settings.client_address_mark)?;
+    } else if kind == SocketType::STREAM && !settings.home_network.may_hide_client(client, endpoint) {
+        return Err(io::Error::other("the endpoint would take the client for a node"));
     } else if let Some(mark) = settings.client_mark(client, endpoint.ip()) {
         set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     }

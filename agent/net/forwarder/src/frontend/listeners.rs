@@ -1,8 +1,7 @@
 //! Opens and closes listeners so that they match the rules and the addresses of the node. Only what a change affects
 //! is looked at.
 
-use crate::frontend::listening_socket::open_listening_socket;
-use crate::frontend::namespaces::ControlThreadNamespaces;
+use crate::frontend::namespaces::SocketNamespaces;
 use crate::frontend::socket_binding::{ReservedAddresses, SocketBinding, socket_bindings};
 use crate::frontend::state::FrontendState;
 use crate::protocol::rules::{ForwardingRule, Frontend, Protocol};
@@ -51,7 +50,7 @@ impl FrontendListeners {
         changes: RuleChanges,
         shared: &Arc<ForwarderShared>,
         pool: &mut WorkerPool,
-        namespaces: &mut ControlThreadNamespaces,
+        namespaces: &SocketNamespaces,
     ) -> Vec<BindFailure> {
         let settings = shared.settings();
         let mut removed: Vec<Frontend> = changes.removed;
@@ -105,7 +104,7 @@ impl FrontendListeners {
         &mut self,
         settings: &ForwarderSettings,
         pool: &mut WorkerPool,
-        namespaces: &mut ControlThreadNamespaces,
+        namespaces: &SocketNamespaces,
     ) {
         self.reserved_addresses = ReservedAddresses::default();
         for (frontend, listener) in &self.frontends {
@@ -159,7 +158,7 @@ impl FrontendListeners {
         affected: &BTreeSet<Frontend>,
         settings: &ForwarderSettings,
         pool: &mut WorkerPool,
-        namespaces: &mut ControlThreadNamespaces,
+        namespaces: &SocketNamespaces,
     ) {
         let Self { frontends, reserved_addresses, failures } = self;
         let needed_bindings = |frontend: &Frontend, listener: &FrontendListener| {
@@ -231,14 +230,10 @@ fn open_listener(
     binding: &SocketBinding,
     state: &Arc<FrontendState>,
     pool: &mut WorkerPool,
-    namespaces: &mut ControlThreadNamespaces,
+    namespaces: &SocketNamespaces,
 ) -> io::Result<ListenerId> {
-    if binding.in_service_namespace {
-        namespaces.enter_service()?
-    } else {
-        namespaces.enter_node()?
-    }
-    let socket = open_listening_socket(state.frontend.protocol, binding.address)?;
+    let socket =
+        namespaces.open_socket(state.frontend.protocol, binding.address, binding.in_service_namespace)?;
     watch_listener(socket, state, Vec::new(), pool)
         .ok_or_else(|| io::Error::other("the socket cannot be watched"))
 }

@@ -22,6 +22,8 @@ pub fn stop_forwarder(socket: &Path) -> Result<(), ForwarderError> {
             if let Some(process) = process {
                 wait_for_exit(&process?)?;
             }
+            // The confined process cannot remove its socket.
+            sys::ignore_missing(std::fs::remove_file(socket))?;
             Ok(())
         }
         Err(ForwarderError::Connection(error))

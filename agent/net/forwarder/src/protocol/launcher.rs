@@ -102,7 +102,7 @@ impl ForwarderLauncher {
             Some(program) => spawn_forwarder(program, &self.socket, forwarder_end)?,
             None => {
                 let socket = self.socket.clone();
-                std::thread::spawn(move || run_forwarder(&socket, forwarder_end));
+                std::thread::spawn(move || run_forwarder(&socket, forwarder_end, None));
             }
         }
         let mut connection = ForwarderConnection::identify(MessageStream::new(own_end, REQUEST_TIMEOUT)?)?;

@@ -1,5 +1,6 @@
 //! What the forwarder has to know about the node and the networks of the cluster.
 
+use home_network::HomeNetwork;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -25,6 +26,8 @@ pub struct ForwarderSettings {
     /// Networks whose pods reply to each other directly, past this node. If client and endpoint are both in one of
     /// them, the endpoint sees the node's address.
     pub bridged_networks: Vec<IpNet>,
+    /// Clients outside of it never reach the ports of Bramble with the address of a node.
+    pub home_network: HomeNetwork,
     /// Limits the TCP connections and, separately, the UDP flows.
     pub max_connections: usize,
 }
@@ -39,6 +42,7 @@ impl Default for ForwarderSettings {
             client_address_networks: BTreeSet::new(),
             client_address_mark: 0,
             bridged_networks: Vec::new(),
+            home_network: HomeNetwork::default(),
             max_connections: 8192,
         }
     }

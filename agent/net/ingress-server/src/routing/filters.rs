@@ -26,7 +26,12 @@ pub enum RequestFilter {
     Limit(RequestLimit),
     Headers(Arc<HeadersFilter>),
     /// Clients outside of the networks get the status.
-    AllowList(Vec<IpNet>, StatusCode),
+    AllowList {
+        networks: Vec<IpNet>,
+        status: StatusCode,
+        /// False if the list is one of the default middlewares of all sites.
+        is_own: bool,
+    },
     BasicAuth {
         auth: BasicAuth,
         /// Whether the application gets the request without the password.
@@ -49,14 +54,14 @@ impl RequestFilter {
     }
 
     pub fn restricts_access(&self) -> bool {
-        self.is_authentication() || matches!(self, Self::AllowList(..))
+        self.is_authentication() || matches!(self, Self::AllowList { .. })
     }
 
     /// Returns what remains of the filter for ACME challenges, which need no sign-in and no TLS.
     pub fn for_acme_challenge(&self) -> Option<Self> {
         match self {
             Self::ForwardAuth(auth) => Some(Self::SkippedForwardAuth(auth.clone())),
-            Self::SkippedForwardAuth(_) | Self::AllowList(..) | Self::Headers(_) | Self::Limit(_) => {
+            Self::SkippedForwardAuth(_) | Self::AllowList { .. } | Self::Headers(_) | Self::Limit(_) => {
                 Some(self.clone())
             }
             Self::BasicAuth { user_header, .. } => {

@@ -46,13 +46,21 @@ pub struct RoutePolicy {
     pub response_headers: HeaderChanges,
 }
 
+impl RoutePolicy {
+    /// Whether the site itself names the networks of its visitors. A list for all sites does not count.
+    pub fn has_own_allow_list(&self) -> bool {
+        let is_own = |filter: &RequestFilter| matches!(filter, RequestFilter::AllowList { is_own: true, .. });
+        self.client_addresses.allowed.is_some() || self.filters.iter().any(is_own)
+    }
+}
+
 /// Whether requests without TLS are redirected to HTTPS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HttpsRedirect {
     #[default]
     Never,
-    /// If the host has a certificate.
-    WithCertificate,
+    /// If the host asks for TLS, also while its certificate is missing.
+    ForTlsHosts,
     Always,
 }
 

@@ -33,6 +33,8 @@ pub struct RoutingTable {
     pub trusted_proxies: Vec<IpNet>,
     /// Has the answers to the open HTTP-01 challenges.
     pub published: Arc<PublishedCertificates>,
+    /// The hosts and wildcards that Ingresses list under `tls`.
+    pub tls_hosts: HostMap<()>,
 }
 
 /// The routes and certificates of one port.
@@ -215,6 +217,12 @@ impl RoutingTable {
     /// Whether a host has a certificate on this port.
     pub fn has_certificate(&self, port: u16, host: &str) -> bool {
         self.ports.get(&port).is_some_and(|routes| routes.find_certificate(host).is_some())
+    }
+
+    /// Whether a host has a certificate on this port, or asks for one.
+    pub fn is_tls_host(&self, port: u16, host: &str) -> bool {
+        self.tls_hosts.matches(host).any(|(wildcard_labels, ())| wildcard_labels <= 1)
+            || self.has_certificate(port, host)
     }
 
     pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {

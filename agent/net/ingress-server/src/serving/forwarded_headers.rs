@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use home_network::{FORWARDED_FOR, is_forwarding_header};
 use http::header::{CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, UPGRADE};
 use ipnet::IpNet;
 use parking_lot::RwLock;
@@ -21,7 +22,6 @@ const CONNECTION_HEADERS: &[&str] = &[
     "transfer-encoding",
     "upgrade",
 ];
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -103,23 +103,21 @@ pub(crate) fn client_address(
     headers: &HeaderMap,
     trusted: &TrustedProxies,
 ) -> IpAddr {
-    let mut client = connection.address;
-    if !trusted.contains(client) {
-        return client;
+    home_network::client_address(connection.address, headers, |address| trusted.contains(address))
+}
+
+/// Tells a status page or the registry of a node whether the visitor is at home. They take a request without forwarding
+/// headers for one of this node, and an unknown address for one of the internet.
+pub(crate) fn set_headers_for_own_port(headers: &mut HeaderMap, is_from_home: bool) {
+    if let Some(scheme) = headers.remove(FORWARDED_PROTO) {
+        headers.insert("x-scheme", scheme);
     }
-    let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
-    let forwarded: Vec<&str> = values.flat_map(|text| text.split(',')).collect();
-    // Each proxy appends the address that it saw, so the last ones are the most reliable.
-    for text in forwarded.iter().rev() {
-        if !trusted.contains(client) {
-            break;
-        }
-        match text.trim().parse::<IpAddr>() {
-            Ok(address) => client = address.to_canonical(),
-            Err(_) => break,
-        }
+    for name in headers.keys().filter(|name| is_forwarding_header(name)).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
     }
-    client
+    if !is_from_home {
+        headers.insert(FORWARDED_FOR, HeaderValue::from_static("unknown"));
+    }
 }
 
 /// Sets the headers about the client. Those that the client sent are removed: applications would trust them.

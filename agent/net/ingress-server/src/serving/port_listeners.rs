@@ -238,7 +238,7 @@ impl PortServer {
         if self.read_routes(|routes| routes.needs_server_name().then_some(())).is_some() {
             let name = Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, peek_server_name(&mut stream))).await??;
             if let Some(route) = self.read_routes(|routes| routes.passthrough_routes.get(&name).cloned()) {
-                return Box::pin(self.handler.pass_connection_through(&route, stream, &usage)).await;
+                return Box::pin(self.handler.pass_connection_through(&name, &route, stream, &usage)).await;
             }
             if let Some(authorities) = self.read_routes(|routes| routes.find_client_authorities(&name)) {
                 (tls, asks_for_certificate) = (self.config_with_certificate_request(authorities)?, true);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use home_network::{HomeNetwork, is_home_name};
 use http::header::{
     AUTHORIZATION, CONNECTION, HOST, HeaderMap, HeaderValue, ORIGIN, RETRY_AFTER, STRICT_TRANSPORT_SECURITY,
     WWW_AUTHENTICATE,
@@ -20,6 +21,7 @@ use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -49,10 +51,14 @@ use crate::serving::host_resolver::HostResolver;
 use crate::serving::message_body::ResponseBody;
 use crate::serving::request_host::{host_of_authority, request_authority};
 
+const HOME_ONLY_MESSAGE: &str = "This site answers only its home network. Its owner can add your network to the \
+    setting homeNetworks, add your proxy to ingress.trustedProxies, or give the site an allow list.";
+
 pub struct RequestHandler {
     pub table: watch::Receiver<Arc<RoutingTable>>,
     pub ports: IngressPorts,
     pub trusted_proxies: TrustedProxies,
+    pub home_network: RwLock<HomeNetwork>,
     pub connections: Arc<EndpointConnections>,
     pub selector: Arc<EndpointSelector>,
     pub resolver: HostResolver,
@@ -67,13 +73,15 @@ pub struct RequestHandler {
 struct RoutedRequest {
     connection: ClientConnection,
     client: IpAddr,
+    is_from_home: bool,
     /// The host as the client wrote it, possibly with a port.
     authority: String,
     host: String,
     /// The normalized path.
     path: String,
     route: Arc<Route>,
-    has_certificate: bool,
+    /// True if the request has no TLS, although its host asks for TLS.
+    is_tls_host: bool,
     /// Whether the client has used TLS, here or at a trusted proxy.
     is_encrypted: bool,
     /// True if a proxy that is not trusted says that it has received the request with TLS.
@@ -205,7 +213,7 @@ impl RequestHandler {
         {
             return Err(misdirected_request());
         }
-        let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
+        let is_tls_host = !connection.uses_tls && table.is_tls_host(self.ports.https, &host);
         let has_forwarded_tls = is_forwarded_with_tls(request.headers());
         let is_encrypted = has_forwarded_tls
             .filter(|_| self.trusted_proxies.contains(connection.address))
@@ -213,7 +221,7 @@ impl RequestHandler {
         let has_unverified_tls = has_forwarded_tls == Some(true) && !is_encrypted;
         let skips_redirect = match route.policy.https_redirect {
             HttpsRedirect::Never => false,
-            HttpsRedirect::WithCertificate => has_certificate && has_forwarded_tls == Some(true),
+            HttpsRedirect::ForTlsHosts => is_tls_host && has_forwarded_tls == Some(true),
             HttpsRedirect::Always => is_encrypted && !connection.uses_tls,
         };
         if skips_redirect {
@@ -223,14 +231,21 @@ impl RequestHandler {
             };
             route = find_on_port(self.ports.https).filter(can_replace).unwrap_or(route);
         }
+        let is_trusted_proxy = |address| self.trusted_proxies.contains(address);
+        let is_from_home =
+            self.home_network.read().is_home_request(connection.address, request.headers(), is_trusted_proxy);
+        if !is_from_home && is_home_name(&host) && !route.policy.has_own_allow_list() {
+            return Err(Box::new(error_page(StatusCode::FORBIDDEN, HOME_ONLY_MESSAGE)));
+        }
         Ok(RoutedRequest {
             connection,
             client,
+            is_from_home,
             authority,
             host,
             path,
             route,
-            has_certificate,
+            is_tls_host,
             is_encrypted,
             has_unverified_tls,
         })
@@ -247,7 +262,7 @@ impl RequestHandler {
         let is_redirected_to_https = match policy.https_redirect {
             HttpsRedirect::Never => false,
             // This redirect is a convenience, so a client that lies about its proxy only harms itself.
-            HttpsRedirect::WithCertificate => routed.has_certificate && !routed.has_unverified_tls,
+            HttpsRedirect::ForTlsHosts => routed.is_tls_host && !routed.has_unverified_tls,
             HttpsRedirect::Always => true,
         };
         if is_redirected_to_https && !routed.is_encrypted {

@@ -35,7 +35,8 @@ pub(super) fn plan_reservations(
     let reserve = |port: u16| {
         let wanting = services.iter().filter(|service| wants_port(service, port, node_addresses));
         let controllers = wanting.filter(|service| !is_ingress_service(service) && is_controller(service));
-        let controller = controllers.min_by_key(|service| (service.creation_timestamp(), reservation_name(service)));
+        let controller =
+            controllers.min_by_key(|service| (service.creation_timestamp(), reservation_name(service)));
         let is_free = current.contains_key(&port) || !claims.contains_key(&port);
         is_free.then(|| (port, reservation_name(controller.unwrap_or(own_service))))
     };
@@ -49,8 +50,9 @@ fn wants_port(service: &Service, port: u16, node_addresses: &[IpAddr]) -> bool {
     let is_of_node = |text: &String| text.parse().is_ok_and(|ip| node_addresses.contains(&ip));
     let spec = service.spec.iter().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
     let mut ports = spec.flat_map(|spec| spec.ports.iter().flatten());
-    ports.any(|wanted| wanted.port == i32::from(port) && wanted.protocol.as_deref().is_none_or(|name| name == "TCP"))
-        && (addresses.clone().next().is_none() || addresses.any(is_of_node))
+    ports.any(|wanted| {
+        wanted.port == i32::from(port) && wanted.protocol.as_deref().is_none_or(|name| name == "TCP")
+    }) && (addresses.clone().next().is_none() || addresses.any(is_of_node))
 }
 
 /// The charts of ingress controllers give their Service and their class the same name label.

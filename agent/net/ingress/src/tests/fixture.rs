@@ -193,6 +193,7 @@ impl TestProxy {
             table,
             ports,
             trusted_proxies: TrustedProxies::default(),
+            home_network: Default::default(),
             connections: Arc::new(EndpointConnections::default()),
             selector: Arc::new(EndpointSelector::default()),
             resolver: HostResolver::default(),

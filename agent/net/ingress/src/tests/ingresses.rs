@@ -119,10 +119,9 @@ fn older_ingress_wins_and_mistakes_are_reported() {
         .map(|problem| (problem.object.name.as_deref().unwrap_or_default(), problem.reason))
         .collect();
     assert_eq!(problems, [("a-new", "InvalidSecret"), ("a-new", "InvalidPath"), ("old", "InvalidBackend")]);
-    assert!(!built.table.has_certificate(443, "a"));
+    assert!(!built.table.has_certificate(443, "a") && built.table.is_tls_host(443, "a"));
 }
 
-/// Otherwise browsers would be redirected to a page that they do not trust.
 #[test]
 fn invalid_certificate_is_reported_and_not_used() {
     let mut web = ingress("web", &[], &[("a", "Prefix", "/", "web")]);
@@ -133,7 +132,7 @@ fn invalid_certificate_is_reported_and_not_used() {
     let expected =
         "the Secret shop/certificate has no valid certificate: tls.crt is missing or contains no PEM";
     assert!(matches!(messages[..], [only] if only.starts_with(expected)), "{messages:?}");
-    assert!(!built.table.has_certificate(443, "a"));
+    assert!(!built.table.has_certificate(443, "a") && built.table.is_tls_host(443, "a"));
 }
 
 #[test]

@@ -103,14 +103,16 @@ async fn run_until_ready(client: ApiClient, control_socket: PathBuf) {
         // The proxy does not open reserved ports.
         reserved_ports: vec![80, 443],
         trusted_proxies: Vec::new(),
+        home_network: Default::default(),
         failing_sites_file: control_socket.with_extension("json"),
         control_socket,
         description: String::new(),
     };
     let (ready_sender, ready) = oneshot::channel();
+    let confine = async || Ok(tokio::runtime::Handle::current());
     let report_ready = move || ready_sender.send(()).unwrap();
     tokio::select! {
-        result = run_ingress_proxy(config, client, pending::<()>(), report_ready) => panic!("the proxy ended: {result:?}"),
+        result = run_ingress_proxy(config, client, pending::<()>(), confine, report_ready) => panic!("the proxy ended: {result:?}"),
         result = ready => result.unwrap(),
     }
 }

@@ -504,7 +504,7 @@ impl IngressAnnotations {
         } else if !has_redirect || self.is_http_only {
             HttpsRedirect::Never
         } else {
-            HttpsRedirect::WithCertificate
+            HttpsRedirect::ForTlsHosts
         };
         let permanent = partial.permanent_redirect.map(|target| UrlRedirect {
             target,

@@ -134,6 +134,7 @@ impl IngressTranslation<'_, '_> {
             let secret = tls.secret_name.as_ref().filter(|name| !name.is_empty());
             let secret = secret.map(|name| NamespacedName::new(&self.name.namespace, name));
             self.builder.expand_home_wildcards(&mut hosts, &rule_hosts, secret.as_ref());
+            self.builder.add_tls_hosts(&hosts);
             let request = TlsRequest::of_ingress(&self.object, hosts, options.clone());
             if let Some(secret) = secret {
                 self.builder.add_ingress_certificate(request, secret);

@@ -220,6 +220,13 @@ impl<'a> RoutingBuilder<'a> {
         (routes.uses_tls == uses_tls).then_some(routes)
     }
 
+    /// Keeps the pages of these hosts from being served in plain text while their certificate is missing.
+    pub fn add_tls_hosts(&mut self, hosts: &[String]) {
+        for host in hosts.iter().filter(|host| !host.is_empty()) {
+            self.table.tls_hosts.get_or_default(host);
+        }
+    }
+
     /// Tells both Ingresses if another one has the same rule.
     pub fn report_duplicate_rule(&mut self, key: IngressRuleKey, object: &ObjectReference) {
         let first = self.ingress_rules.entry(key.clone()).or_insert_with(|| object.clone()).clone();

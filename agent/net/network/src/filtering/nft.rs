@@ -36,6 +36,8 @@ const NFT_MSG_NEWSETELEM: u16 = 12;
 const NFT_MSG_DELSETELEM: u16 = 14;
 /// The multicast group for changes of nf_tables rules.
 const NFNLGRP_NFTABLES: u32 = 7;
+const NFPROTO_NETDEV: u8 = 5;
+const NF_NETDEV_EGRESS: u32 = 1;
 const NLA_F_NESTED: u16 = 0x8000;
 
 // From linux/netlink.h and sys/socket.h.
@@ -86,6 +88,31 @@ impl NftFamily {
 pub struct NftTable {
     pub family: NftFamily,
     pub name: &'static str,
+}
+
+/// Replaces a table whose only chain sees the Ethernet frames that an interface sends. This needs Linux 5.16.
+pub(crate) async fn replace_egress_table(name: &str, interface: &str, rules: Vec<NftRule>) -> io::Result<()> {
+    const CHAIN: &str = "egress";
+    let mut batch = NftBatch::new();
+    for (kind, flags) in
+        [(NFT_MSG_NEWTABLE, NLM_F_CREATE), (NFT_MSG_DELTABLE, 0), (NFT_MSG_NEWTABLE, NLM_F_CREATE)]
+    {
+        batch.add_family_message(kind, flags, NFPROTO_NETDEV, |a| a.put_string(1, name));
+    }
+    batch.add_family_message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, NFPROTO_NETDEV, |a| {
+        a.put_string(1, name);
+        a.put_string(3, CHAIN);
+        a.put_nested(4, |hook| {
+            hook.put_u32(1, NF_NETDEV_EGRESS);
+            hook.put_u32(2, 0);
+            hook.put_string(3, interface);
+        });
+        a.put_string(7, "filter");
+    });
+    for rule in rules {
+        batch.add_family_rule(NFPROTO_NETDEV, name, CHAIN, rule);
+    }
+    batch.commit().await
 }
 
 /// Where the packets of a base chain come from.
@@ -264,8 +291,12 @@ impl NftBatch {
 
     /// Adds a rule to the end of a chain.
     pub fn add_rule(&mut self, table: NftTable, chain: &str, rule: NftRule) {
-        self.add_nft_message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, table.family, |a| {
-            a.put_string(1, table.name);
+        self.add_family_rule(table.family.protocol_number(), table.name, chain, rule);
+    }
+
+    fn add_family_rule(&mut self, family: u8, table: &str, chain: &str, rule: NftRule) {
+        self.add_family_message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |a| {
+            a.put_string(1, table);
             a.put_string(2, chain);
             a.put_nested(4, |expressions| expressions.0.extend(rule.into_expressions()));
             a.put_bytes(NFTA_RULE_USERDATA, &OWN_RULE_TAG);
@@ -361,8 +392,18 @@ impl NftBatch {
         family: NftFamily,
         attributes: impl FnOnce(&mut NetlinkAttributes<'_>),
     ) {
+        self.add_family_message(kind, flags, family.protocol_number(), attributes);
+    }
+
+    fn add_family_message(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        family: u8,
+        attributes: impl FnOnce(&mut NetlinkAttributes<'_>),
+    ) {
         self.last_nft_message = self.bytes.len();
-        self.add_message(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, family.protocol_number(), 0, attributes);
+        self.add_message(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, family, 0, attributes);
     }
 
     fn add_message(

@@ -1,4 +1,4 @@
-//! Keeps the packets of pods inside the tunnel that connects the nodes. When a VPN goes down, the kernel sends its
+//! Keeps other machines out of the pod network, and the packets of pods inside the tunnel that connects the nodes. When a VPN goes down, the kernel sends its
 //! packets by the default route at once, also while no agent runs.
 //!
 //! ```text
@@ -17,15 +17,27 @@
 //!         # With encryption:
 //!         iifname != "bram*" iifname != "lo" ip saddr CLUSTER_CIDR drop
 //!         iifname != "bram*" iifname != "lo" udp dport 8472 drop
+//!         # Always:
+//!         ct state established,related accept
+//!         iifname != "bram*" iifname != "lo" ip daddr CLUSTER_CIDR goto from-outside    # and for the service range
+//!         iifname != "bram*" iifname != "lo" udp dport 8472 goto from-outside
+//!     }
+//!     chain from-outside {
+//!         ct status dnat accept
+//!         meta iiftype none accept    # a VPN that ends on this node
+//!         ip saddr ADMITTED_NETWORK accept    # for each network
+//!         drop
 //!     }
 //! }
 //! ```
+//!
+//! An agent of 25db34d3 replaces this table, so a rollback leaves no outdated list of nodes behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::libc::IPPROTO_UDP;
+use nix::libc::{ARPHRD_NONE, IPPROTO_UDP};
 
 use crate::filtering::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
@@ -36,12 +48,22 @@ use crate::{NetworkConfig, NetworkError};
 const TABLE_NAME: &str = "bramble-guard";
 const POSTROUTING_CHAIN: &str = "postrouting";
 const PREROUTING_CHAIN: &str = "prerouting";
+const OUTSIDE_CHAIN: &str = "from-outside";
 
-/// The rules of one table. `outgoing` is never empty.
+/// Who may open connections to pods and cluster IPs from another machine. The default admits everyone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterBoundary {
+    /// The ranges of pods and services.
+    pub closed_networks: Vec<IpNet>,
+    pub admitted_networks: BTreeSet<IpNet>,
+}
+
+/// The rules of one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct GuardChains {
     incoming: Vec<NftRule>,
     outgoing: Vec<NftRule>,
+    from_outside: Vec<NftRule>,
 }
 
 /// The rules of each table that has any.
@@ -76,11 +98,6 @@ impl GuardRules {
 
     /// Drops the packets of pods, and VXLAN packets, that would leave or enter the node outside of WireGuard.
     pub(crate) fn require_encryption(&mut self, config: &NetworkConfig) {
-        let match_external = |interface| {
-            NftRule::new()
-                .match_interface_prefix(interface, Operator::NotEqual, INTERFACE_PREFIX)
-                .match_interface(interface, Operator::NotEqual, "lo")
-        };
         let (outgoing, incoming) =
             (match_external(MetaField::OutputInterface), match_external(MetaField::InputInterface));
         for pods in &config.cluster_cidrs() {
@@ -98,6 +115,33 @@ impl GuardRules {
         }
     }
 
+    /// Drops new connections of other machines. Call this last, because its rules accept the other packets.
+    pub(crate) fn close_boundary(&mut self, config: &NetworkConfig, boundary: &ClusterBoundary) {
+        let family_of = |network: &IpNet| NftFamily::of_address(&network.addr());
+        let external = match_external(MetaField::InputInterface);
+        for family in BTreeSet::from_iter(boundary.closed_networks.iter().map(family_of)) {
+            let (chains, has_family) =
+                (self.0.entry(family).or_default(), |net: &&IpNet| family_of(net) == family);
+            let to_network =
+                |network| external.clone().match_network(IpField::Destination, Operator::Equal, network);
+            // VXLAN would carry any packet past the other rules.
+            let entrances = boundary.closed_networks.iter().filter(has_family).map(to_network);
+            let entrances = entrances.chain([match_vxlan(external.clone(), config)]);
+            chains.incoming.push(NftRule::new().match_established_connection().accept());
+            chains.incoming.extend(entrances.map(|rule| rule.go_to(OUTSIDE_CHAIN)));
+            let from_vpn = NftRule::new()
+                .load_meta(MetaField::InputInterfaceType)
+                .compare(Operator::Equal, &ARPHRD_NONE.to_ne_bytes());
+            let from_network =
+                |network| NftRule::new().match_network(IpField::Source, Operator::Equal, network);
+            let admitted = boundary.admitted_networks.iter().filter(has_family).map(from_network);
+            let accepted =
+                [NftRule::new().match_replaced_destination(), from_vpn].into_iter().chain(admitted);
+            chains.from_outside =
+                accepted.map(NftRule::accept).chain([NftRule::new().drop_packet()]).collect();
+        }
+    }
+
     async fn install(&self) -> Result<(), NetworkError> {
         for family in [NftFamily::Ipv4, NftFamily::Ipv6] {
             let table = guard_table(family);
@@ -111,8 +155,9 @@ impl GuardRules {
     }
 
     async fn are_intact(&self) -> Result<bool, NetworkError> {
-        for family in self.0.keys() {
-            let result = nft::is_chain_intact(guard_table(*family), POSTROUTING_CHAIN).await;
+        for (family, chains) in &self.0 {
+            let chain = if chains.outgoing.is_empty() { PREROUTING_CHAIN } else { POSTROUTING_CHAIN };
+            let result = nft::is_chain_intact(guard_table(*family), chain).await;
             if !result.map_err(NetworkError::GuardRule)? {
                 return Ok(false);
             }
@@ -152,6 +197,14 @@ fn guard_table(family: NftFamily) -> NftTable {
     NftTable { family, name: TABLE_NAME }
 }
 
+fn match_external(interface: MetaField) -> NftRule {
+    NftRule::new().match_interface_prefix(interface, Operator::NotEqual, INTERFACE_PREFIX).match_interface(
+        interface,
+        Operator::NotEqual,
+        "lo",
+    )
+}
+
 fn match_vxlan(rule: NftRule, config: &NetworkConfig) -> NftRule {
     rule.load_meta(MetaField::TransportProtocol)
         .compare(Operator::Equal, &[IPPROTO_UDP as u8])
@@ -162,6 +215,10 @@ fn match_vxlan(rule: NftRule, config: &NetworkConfig) -> NftRule {
 async fn replace_table(table: NftTable, chains: &GuardChains) -> std::io::Result<()> {
     let mut batch = NftBatch::new();
     batch.replace_table(table);
+    batch.add_chain(table, OUTSIDE_CHAIN);
+    for rule in &chains.from_outside {
+        batch.add_rule(table, OUTSIDE_CHAIN, rule.clone());
+    }
     for (chain, hook, rules) in [
         (POSTROUTING_CHAIN, NftHook::POSTROUTING, &chains.outgoing),
         (PREROUTING_CHAIN, NftHook::PREROUTING, &chains.incoming),

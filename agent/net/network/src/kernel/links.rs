@@ -76,8 +76,7 @@ impl PodBridge {
         self.pod_mtu.load(Ordering::Relaxed)
     }
 
-    /// Changes the MTU of the bridge and of new pods. Existing pods keep theirs and rely on path MTU
-    /// discovery.
+    /// Changes the MTU of the bridge and of new pods.
     pub(crate) async fn set_pod_mtu(&self, handle: &Handle, mtu: u32) -> Result<(), NetworkError> {
         if self.pod_mtu() != mtu {
             let change = LinkUnspec::new_with_index(self.index).mtu(mtu).build();

@@ -8,6 +8,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use crate::error::NetlinkContext;
+use crate::filtering::pod_sources::restrict_sources;
 use crate::kernel::links::{self, INTERFACE_PREFIX, is_pod_link, mac_address_for};
 use crate::kernel::netns::NetworkNamespace;
 use crate::pods::ipam::PodIpam;
@@ -107,7 +108,10 @@ pub(crate) async fn attach_pod(
     namespace: NetworkNamespace,
 ) -> Result<(), NetworkError> {
     let index = match find_pod_link(network, pod_id, address, &namespace).await? {
-        Some(index) => index,
+        Some(index) => {
+            limit_pod_mtu(&namespace, network.bridge.pod_mtu()).await?;
+            index
+        }
         None => create_pod_link(network, pod_id, address, &namespace).await?,
     };
     let handle = &network.handle;
@@ -133,6 +137,32 @@ pub(crate) async fn attach_pod(
             }
         })
         .await
+}
+
+/// Lets a pod send only from its own addresses.
+pub(crate) async fn restrict_pod(
+    network: &NodeNetwork,
+    address: Ipv4Addr,
+    namespace: &NetworkNamespace,
+) -> Result<(), NetworkError> {
+    let ipv6_address = network.config.ipv6_pod_address(address);
+    let restrict = move |_| async move {
+        restrict_sources(POD_INTERFACE, address, ipv6_address).await.map_err(NetworkError::SourceRule)
+    };
+    namespace.run_inside(restrict).await
+}
+
+/// Lowers the MTU of a running pod, whose large packets would otherwise depend on path MTU discovery.
+pub(crate) async fn limit_pod_mtu(namespace: &NetworkNamespace, mtu: u32) -> Result<(), NetworkError> {
+    let limit = move |handle: Handle| async move {
+        let link = links::get_link(&handle, POD_INTERFACE).await?;
+        if links::link_mtu(&link) <= Some(mtu) {
+            return Ok(());
+        }
+        let change = LinkUnspec::new_with_index(link.header.index).mtu(mtu).build();
+        handle.link().set(change).execute().await.with_context(|| format!("set the MTU of a pod to {mtu}"))
+    };
+    namespace.run_inside(limit).await
 }
 
 /// Returns the index of the pod's interface on the host if it is connected to `namespace` and has `address`.

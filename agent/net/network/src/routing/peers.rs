@@ -7,11 +7,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use resources::rules::pod_gateways::ipv4_pod_gateway;
 
-use crate::filtering::tunnel_guard::GuardRules;
+use crate::filtering::tunnel_guard::{ClusterBoundary, GuardRules};
 use crate::routing::paths::{self, NodeInterfaces, NodePath};
 use crate::routing::routes::{self, NextHop};
 use crate::routing::vxlan::{self, POD_TUNNEL, TunnelEndpoints, TunnelUnderlay};
-use crate::routing::wireguard::{self, EncryptionState, WIREGUARD_PORT, WireGuardKey, WireGuardPeerConfig};
+use crate::routing::wireguard::{
+    self, EncryptionState, WIREGUARD_PORT, WireGuardDevice, WireGuardKey, WireGuardPeerConfig,
+};
 use crate::{NetworkConfig, NetworkError, NodeNetwork, networks_overlap};
 
 /// Another node of the cluster.
@@ -27,11 +29,27 @@ pub struct PeerNode {
 }
 
 /// The other nodes of the cluster.
-#[derive(Debug)]
-pub(crate) struct PeerSet {
-    pub(crate) nodes: Vec<PeerNode>,
-    /// Whether the packets of pods must be encrypted between the nodes.
-    pub(crate) is_encrypted: bool,
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerSet {
+    pub nodes: Vec<PeerNode>,
+    pub encryption: EncryptionMode,
+    pub boundary: ClusterBoundary,
+}
+
+impl From<Vec<PeerNode>> for PeerSet {
+    fn from(nodes: Vec<PeerNode>) -> Self {
+        Self { nodes, ..Self::default() }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EncryptionMode {
+    #[default]
+    Off,
+    /// The packets of pods are not encrypted, but WireGuard shows which nodes could exchange encrypted packets.
+    Standby,
+    /// All nodes are reached through WireGuard, or not at all.
+    Required,
 }
 
 /// How the IPv4 packets of pods get to another node.
@@ -229,6 +247,7 @@ fn plan_guard_rules(
 /// Changes the kernel's routes and tunnels so that packets reach the pods of these nodes.
 pub(crate) async fn apply_peers(network: &NodeNetwork, peer_set: &PeerSet) -> Result<(), NetworkError> {
     let (config, handle) = (&network.config, &network.handle);
+    let is_encrypted = peer_set.encryption == EncryptionMode::Required;
     let mut peers = select_valid_peers(config, &peer_set.nodes);
     // The order of the nodes must not change the rules.
     peers.sort_by_key(|peer| peer.pod_cidr);
@@ -242,35 +261,56 @@ pub(crate) async fn apply_peers(network: &NodeNetwork, peer_set: &PeerSet) -> Re
         result = result.and(path.map(drop));
     }
     let describe = |(peer, path): &(&PeerNode, NodePath)| {
-        (peer.name.clone(), describe_connection(config, peer, path, peer_set.is_encrypted))
+        (peer.name.clone(), describe_connection(config, peer, path, is_encrypted))
     };
     network.peer_connections.send_replace(peer_paths.iter().map(describe).collect());
     let mut guard_rules = plan_guard_rules(config, &interfaces, &peer_paths);
-    if peer_set.is_encrypted {
+    if is_encrypted {
         guard_rules.require_encryption(config);
     }
+    guard_rules.close_boundary(config, &peer_set.boundary);
     result = result.and(network.tunnel_guard.update(guard_rules).await);
     let lowest_mtu = interfaces.lowest_mtu(peer_paths.iter().map(|(_, path)| path));
     // Pods that start while the node's address is missing need the MTU that applies when it returns.
     if interfaces.own.is_some() {
         let uses_vxlan = peer_paths.iter().any(|(peer, path)| needs_tunnel(config, peer, path));
-        let pod_mtu = if peer_set.is_encrypted {
+        let pod_mtu = if is_encrypted {
             paths::usable_mtu(config, paths::mtu_inside_wireguard(lowest_mtu, config.node_ip))
         } else {
             interfaces.pod_mtu(config, lowest_mtu, uses_vxlan)
         };
-        result = result.and(network.bridge.set_pod_mtu(handle, pod_mtu).await);
+        result = result.and(network.set_pod_mtu(pod_mtu).await);
     }
-    if peer_set.is_encrypted {
+    if is_encrypted {
         return route_with_encryption(network, &peer_paths).await.and(result);
     }
     // After an error, the earlier routes stay, because they are safer than new unencrypted routes without the guard.
     result?;
     network.update_client_tunnel(&peers, TunnelUnderlay { is_pod_network: false, mtu: lowest_mtu }).await;
     let route_result = route_without_encryption(network, &peer_paths).await;
-    wireguard::remove_wireguard_device(handle).await?;
-    network.set_encryption_state(EncryptionState::Off);
+    network.set_encryption_state(if peer_set.encryption == EncryptionMode::Standby {
+        match configure_wireguard(network, &peer_paths).await {
+            Ok(device) => EncryptionState::Standby(device.public_key),
+            Err(error) => EncryptionState::Unavailable(sys::format_error_chain(&error)),
+        }
+    } else {
+        wireguard::remove_wireguard_device(handle).await?;
+        EncryptionState::Off
+    });
     route_result
+}
+
+async fn configure_wireguard(
+    network: &NodeNetwork,
+    peers: &[(&PeerNode, NodePath)],
+) -> Result<WireGuardDevice, NetworkError> {
+    let wireguard_peers = peers.iter().filter_map(|(peer, _)| {
+        let endpoint = Some((peer.address, WIREGUARD_PORT).into());
+        let allowed_ips = peer.pod_networks().map(|pods| pods.trunc()).collect();
+        Some((peer.wireguard_key?, WireGuardPeerConfig { endpoint, allowed_ips }))
+    });
+    let mtu = network.bridge.pod_mtu();
+    wireguard::ensure_wireguard_device(&network.handle, &network.config, mtu, wireguard_peers.collect()).await
 }
 
 async fn route_without_encryption(
@@ -298,12 +338,7 @@ async fn route_with_encryption(
     peers: &[(&PeerNode, NodePath)],
 ) -> Result<(), NetworkError> {
     let (config, handle, mtu) = (&network.config, &network.handle, network.bridge.pod_mtu());
-    let wireguard_peers = peers.iter().filter_map(|(peer, _)| {
-        let endpoint = Some((peer.address, WIREGUARD_PORT).into());
-        let allowed_ips = peer.pod_networks().map(|pods| pods.trunc()).collect();
-        Some((peer.wireguard_key?, WireGuardPeerConfig { endpoint, allowed_ips }))
-    });
-    let device = wireguard::ensure_wireguard_device(handle, config, mtu, wireguard_peers.collect()).await;
+    let device = configure_wireguard(network, peers).await;
     let index = device.as_ref().ok().map(|device| device.index);
     let peers_with_keys = || peers.iter().filter(|(peer, _)| peer.wireguard_key.is_some() && index.is_some());
     let tunnel_peers: Vec<PeerNode> = peers_with_keys().map(|(peer, _)| PeerNode::clone(peer)).collect();

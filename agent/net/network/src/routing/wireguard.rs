@@ -26,6 +26,8 @@ use crate::{NetworkConfig, NetworkError, ipv6};
 pub(crate) const WIREGUARD_INTERFACE: &str = "bramble.wg";
 /// The UDP port of all nodes. WireGuard's usual port 51820 is left to the VPNs of users.
 pub const WIREGUARD_PORT: u16 = 8474;
+/// Starts the handshakes without any traffic of pods, and keeps the state in a firewall between the nodes.
+const KEEPALIVE_SECONDS: u16 = 25;
 
 /// The public key of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +38,10 @@ pub struct WireGuardKey(pub [u8; 32]);
 pub enum EncryptionState {
     #[default]
     Off,
+    /// The packets are not encrypted yet, but the other nodes can try handshakes with this key.
+    Standby(WireGuardKey),
+    /// The packets are not encrypted, and WireGuard does not work because of this error.
+    Unavailable(String),
     /// The other nodes need this key.
     On(WireGuardKey),
     /// The packets are dropped, because of this error.
@@ -93,6 +99,23 @@ pub(crate) async fn remove_wireguard_device(handle: &Handle) -> Result<(), Netwo
     }
 }
 
+/// Returns the peers that have completed a handshake, for which packets have passed in both directions.
+pub(crate) async fn read_answering_peers() -> io::Result<BTreeSet<WireGuardKey>> {
+    sys::run_blocking(|| {
+        let attributes = vec![WireguardAttribute::IfName(WIREGUARD_INTERFACE.to_owned())];
+        let request = WireguardMessage { cmd: WireguardCmd::GetDevice, attributes };
+        let messages = GenericNetlink::open::<WireguardMessage>()?.request(request, NLM_F_DUMP)?;
+        Ok(DeviceState::parse(messages).answering_peers)
+    })
+    .await
+}
+
+/// Whether the kernel has WireGuard.
+pub async fn has_wireguard() -> bool {
+    // The kernel loads the module when its netlink family is requested.
+    sys::run_blocking(|| GenericNetlink::open::<WireguardMessage>().is_ok()).await
+}
+
 /// Returns the device's public key.
 fn configure_device(index: u32, peers: &WireGuardPeers) -> io::Result<WireGuardKey> {
     let netlink = GenericNetlink::open::<WireguardMessage>()?;
@@ -112,7 +135,8 @@ fn configure_device(index: u32, peers: &WireGuardPeers) -> io::Result<WireGuardK
         device = read()?;
     }
     // One message for each peer, because an attribute has at most 64 KiB.
-    for change in peer_changes(&device.peers, peers) {
+    for mut change in peer_changes(&device.peers, peers) {
+        change.0.push(WireguardPeerAttribute::PersistentKeepalive(KEEPALIVE_SECONDS));
         set(WireguardAttribute::Peers(vec![change]))?;
     }
     Ok(device.public_key.ok_or(io::ErrorKind::InvalidData)?)
@@ -165,6 +189,7 @@ struct DeviceState {
     /// `None` until the device has a private key.
     public_key: Option<WireGuardKey>,
     peers: WireGuardPeers,
+    answering_peers: BTreeSet<WireGuardKey>,
 }
 
 impl DeviceState {
@@ -193,6 +218,9 @@ impl DeviceState {
                 WireguardPeerAttribute::Endpoint(endpoint) => config.endpoint = Some(*endpoint),
                 WireguardPeerAttribute::AllowedIps(networks) => {
                     config.allowed_ips.extend(networks.iter().filter_map(parse_allowed_ip));
+                }
+                WireguardPeerAttribute::LastHandshake(time) if time.seconds > 0 => {
+                    self.answering_peers.insert(key);
                 }
                 _ => {}
             }

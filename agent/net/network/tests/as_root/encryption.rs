@@ -18,7 +18,8 @@ fn set_encrypted_peers(
     peers: Vec<PeerNode>,
 ) -> Option<WireGuardKey> {
     let (state, network) = (network.encryption_state(), network.clone());
-    node.block_on(async move { network.set_encrypted_peers(peers).await }).unwrap();
+    let peers = network::PeerSet { encryption: network::EncryptionMode::Required, ..peers.into() };
+    node.block_on(async move { network.set_peers(peers).await }).unwrap();
     match &*state.borrow() {
         EncryptionState::On(key) => Some(*key),
         _ => None,
@@ -80,7 +81,9 @@ fn node_that_cannot_encrypt_exchanges_no_packets_of_pods() {
         a.node.retire_network(a.network.clone());
         let network = a.node.start_network(&a.config);
         let restarted_network = network.clone();
-        a.node.block_on(async move { restarted_network.remove_unencrypted_routes().await }).unwrap();
+        a.node
+            .block_on(async move { restarted_network.remove_unencrypted_routes(Default::default()).await })
+            .unwrap();
         assert_eq!(packets_pass(), [false, false]);
     }
 }
@@ -107,7 +110,9 @@ fn only_encrypted_packets_pass_between_the_nodes() {
     a.node.retire_network(a.network.clone());
     let network = a.node.start_network(&a.config);
     let restarted_network = network.clone();
-    a.node.block_on(async move { restarted_network.remove_unencrypted_routes().await }).unwrap();
+    a.node
+        .block_on(async move { restarted_network.remove_unencrypted_routes(Default::default()).await })
+        .unwrap();
     assert_eq!(client_ip_seen_by_server(&new_pod, &b.pod, b.pod_ip.into()), Ipv4Addr::new(10, 1, 0, 3));
     assert_eq!(set_encrypted_peers(&a.node, &network, vec![peer_b.clone()]), peer_a.wireguard_key);
     assert!(!a.node.ns.run_command("wg", "show bramble.wg latest-handshakes").ends_with("\t0\n"));

@@ -164,7 +164,7 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
 
 /// Whether a container of the pod can install packet filters. Service meshes and VPN clients select packets by the
 /// address of the service, for all containers of the pod.
-fn can_filter_packets(spec: &PodSpec) -> bool {
+pub(crate) fn can_filter_packets(spec: &PodSpec) -> bool {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let mut contexts = containers.filter_map(|container| container.security_context.as_ref());
     contexts.any(|context| {

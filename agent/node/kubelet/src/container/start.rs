@@ -103,9 +103,11 @@ pub async fn create_pod_sandbox(
     };
     let sandbox = node.runtime.create_sandbox(sandbox_spec).await?;
     let pod_ips = match &sandbox.net {
-        Some(netns) if !host_network => {
-            node.network.attach(&uid, netns).await.map_err(PodSandboxError::Network)?
-        }
+        Some(netns) if !host_network => node
+            .network
+            .attach(&uid, netns, super::spec::can_filter_packets(spec))
+            .await
+            .map_err(PodSandboxError::Network)?,
         _ => node.config.current_addresses(),
     };
     let (config, pod, dir, ips) = (node.config.clone(), pod.clone(), dir.clone(), pod_ips.clone());

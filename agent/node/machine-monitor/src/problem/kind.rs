@@ -143,6 +143,7 @@ problem_kinds! {
 
     // Settings
     SettingsEditUndone = "SettingsEditUndone", Advice, NO_COMMAND;
+    EncryptionWaits = "EncryptionWaits", Advice, NO_COMMAND;
     SettingsNotApplied = "SettingsNotApplied", AtRisk, NO_COMMAND;
 
     // Notifications

@@ -42,6 +42,8 @@ pub struct RegistryConnection {
     pub is_encrypted: bool,
     /// Whether the client runs on this node.
     pub is_local: bool,
+    /// Only clients in the home network can pull without credentials.
+    pub is_from_home: bool,
 }
 
 impl RegistryConnection {
@@ -185,7 +187,7 @@ impl AccessControl {
     ) -> Result<(), RegistryApiError> {
         let identity = self.authenticate(connection, headers).await?;
         let is_pull = access == RepositoryAccess::Pull;
-        if is_pull && (identity == ClientIdentity::Runtime || self.settings.borrow().anonymous_pull) {
+        if is_pull && (identity == ClientIdentity::Runtime || self.allows_anonymous_pull(connection)) {
             return Ok(());
         }
         let ClientIdentity::User(user) = identity else {
@@ -213,6 +215,10 @@ impl AccessControl {
         permissions.retain(|_, granted_at| is_recent(granted_at));
         permissions.insert(key, Instant::now());
         Ok(())
+    }
+
+    fn allows_anonymous_pull(&self, connection: &RegistryConnection) -> bool {
+        connection.is_from_home && self.settings.borrow().anonymous_pull
     }
 
     async fn review_access(
@@ -254,7 +260,7 @@ impl AccessControl {
         connection.require_confidentiality()?;
         let has_token = headers.contains_key(header::AUTHORIZATION);
         let is_accepted =
-            identity != ClientIdentity::Anonymous || has_token && self.settings.borrow().anonymous_pull;
+            identity != ClientIdentity::Anonymous || has_token && self.allows_anonymous_pull(connection);
         if is_accepted {
             return Ok(());
         }
@@ -321,8 +327,12 @@ mod tests {
 
     use super::*;
 
-    const HTTPS: RegistryConnection =
-        RegistryConnection { certificate_user: None, is_encrypted: true, is_local: false };
+    const HTTPS: RegistryConnection = RegistryConnection {
+        certificate_user: None,
+        is_encrypted: true,
+        is_local: false,
+        is_from_home: true,
+    };
 
     /// A Kubernetes API that knows the token `good` of the user `bob`, who may push to `app`.
     fn test_client() -> ApiClient {

@@ -17,7 +17,7 @@ pub(crate) const SETTINGS_NAMESPACE: &str = "kube-system";
 pub struct RegistrySettings {
     /// `enabled`: whether the registry runs.
     pub enabled: bool,
-    /// `anonymousPull`: whether images can be pulled without credentials.
+    /// `anonymousPull`: whether the home network can pull images without credentials.
     pub anonymous_pull: bool,
     /// `deleteUntaggedAfterDays`: how long an image is kept after its last tag was moved or deleted. `None`
     /// means forever.

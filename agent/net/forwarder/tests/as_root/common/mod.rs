@@ -111,7 +111,7 @@ impl TestForwarder {
     pub fn replace(&mut self) {
         let (agent_end, forwarder_end) = std::os::unix::net::UnixStream::pair().unwrap();
         let path = self.socket_path();
-        std::thread::spawn(move || forwarder::run_forwarder(&path, forwarder_end).unwrap());
+        std::thread::spawn(move || forwarder::run_forwarder(&path, forwarder_end, None).unwrap());
         // Keeps the first connection of the new forwarder open.
         std::mem::forget(agent_end);
         // The old forwarder closes its connections when it ends.

@@ -89,7 +89,7 @@ impl RequestHandler {
                 filter.request.apply_to_request(&mut head.headers);
                 return Ok(Some(ResponseChange::Headers { filter, origin, is_encrypted }));
             }
-            RequestFilter::AllowList(networks, status) => {
+            RequestFilter::AllowList { networks, status, .. } => {
                 if !networks.iter().any(|network| network.contains(&routed.client)) {
                     return Err(Box::new(forbidden_network(*status)));
                 }

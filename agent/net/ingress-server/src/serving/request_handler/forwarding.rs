@@ -1,10 +1,11 @@
 //! Sends a request to an endpoint of its route, and returns the response.
 
 use std::borrow::Cow;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use home_network::is_home_name;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderMap, HeaderValue, SET_COOKIE, UPGRADE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -25,7 +26,7 @@ use crate::routing::table::RouteAction;
 use crate::routing::url_path::has_dot_segment;
 use crate::serving::endpoint_connections::EndpointKey;
 use crate::serving::error_page::error_page;
-use crate::serving::forwarded_headers::{join_cookies, remove_connection_headers};
+use crate::serving::forwarded_headers::{join_cookies, remove_connection_headers, set_headers_for_own_port};
 use crate::serving::message_body::{DownloadBody, RequestBody, ResponseBody, UploadBody};
 
 /// How long a request waits for a connection to an endpoint if it can use another one. A lost packet is repeated after
@@ -68,6 +69,9 @@ impl RequestHandler {
             affinity.requested_endpoint(&head.headers, &backend.service_uid, &endpoints)
         });
         prepare_request_head(policy, backend.protocol, &mut head).ok_or_else(invalid_address)?;
+        if self.has_own_port(&endpoints) {
+            set_headers_for_own_port(&mut head.headers, routed.is_from_home);
+        }
         if let Some((protocol, _)) = &upgrade {
             head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(UPGRADE, protocol.clone());
@@ -93,9 +97,23 @@ impl RequestHandler {
         Ok(response)
     }
 
+    fn has_own_port(&self, endpoints: &[SocketAddr]) -> bool {
+        let home = self.home_network.read();
+        // Another ingress controller may have the ports of sites on a node, and needs the usual headers.
+        let is_site_port = |port| port == self.ports.http || port == self.ports.https;
+        endpoints.iter().any(|endpoint| home.checks_visitors_at(*endpoint) && !is_site_port(endpoint.port()))
+    }
+
     pub async fn backend_endpoints<'a>(&self, backend: &'a WeightedBackend) -> Cow<'a, [SocketAddr]> {
         match backend.external_host() {
-            Some((name, port)) => Cow::Owned(Box::pin(self.resolver.resolve(name, port)).await),
+            Some((name, port)) => {
+                let mut addresses = Box::pin(self.resolver.resolve(name, port)).await;
+                // Any user can let a public name lead to the Service of another namespace. Admission judges the other names.
+                if !is_home_name(name) && !name.contains(".svc.") && name.parse::<IpAddr>().is_err() {
+                    addresses.retain(|address| !self.home_network.read().is_in_cluster(address.ip()));
+                }
+                Cow::Owned(addresses)
+            }
             None => Cow::Borrowed(&backend.endpoints),
         }
     }

@@ -1,5 +1,6 @@
 //! Passes a TLS connection to an application without decrypting it.
 
+use home_network::is_home_name;
 use tokio::time::timeout;
 use tower::BoxError;
 
@@ -13,12 +14,16 @@ impl RequestHandler {
     /// For the limits of the route, the connection counts as one request.
     pub async fn pass_connection_through(
         &self,
+        host: &str,
         route: &Route,
         mut stream: ClientStream,
         usage: &ConnectionUsage,
     ) -> Result<(), BoxError> {
         let (policy, client) = (&route.policy, usage.connection.address);
-        if !policy.client_addresses.allows(client) {
+        let is_home_only = is_home_name(host) && !policy.has_own_allow_list();
+        if !policy.client_addresses.allows(client)
+            || (is_home_only && !self.home_network.read().contains(client))
+        {
             return Err("the route does not allow the network of the client".into());
         }
         let permits = policy.limits.iter().filter_map(|limit| self.limiter.admit(limit, client).transpose());
@@ -32,6 +37,9 @@ impl RequestHandler {
         }
         let backend = select_backend(&route.action).map_err(|_| "the route has no application")?;
         for address in self.selector.select_candidates(&self.backend_endpoints(backend).await, None) {
+            if !self.home_network.read().may_hide_client(client, address) {
+                continue;
+            }
             match timeout(policy.timeouts.connect, self.connections.open_stream(address)).await {
                 Ok(Ok(mut application)) => {
                     tokio::io::copy_bidirectional(&mut stream, &mut application).await?;

@@ -8,8 +8,10 @@ mod page_history;
 mod request_history;
 mod unrouted_requests;
 
+use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -102,22 +104,13 @@ pub struct SiteOutcomes {
     has_suspects: AtomicBool,
     suspects: Mutex<Vec<SuspectRoute>>,
     unrouted: Mutex<UnroutedRequests>,
-    /// Keeps the failing routes across a reboot.
-    file: PathBuf,
+    /// Keeps the failing routes across a reboot. It stays open, because the confined process cannot open it again.
+    file: Option<Arc<File>>,
 }
 
 /// Marks a response that the sign-in service has caused instead of the application.
 #[derive(Clone, Copy)]
 pub(super) struct SignInResponse;
-
-fn is_local_client(client: IpAddr) -> bool {
-    match client.to_canonical() {
-        IpAddr::V4(address) => address.is_private() || address.is_loopback(),
-        IpAddr::V6(address) => {
-            address.is_unique_local() || address.is_unicast_link_local() || address.is_loopback()
-        }
-    }
-}
 
 /// Records the result when it is dropped, because a client that gives up drops the future of its request.
 pub(super) struct PendingOutcome<'a> {
@@ -195,7 +188,7 @@ impl PendingOutcome<'_> {
             url: target.map(|target| self.hash_url(target.as_str())),
             is_start_page: self.is_start_page(),
             // A tunnel that is not trusted gives all its visitors a private address.
-            is_local: is_local_client(self.request.client) && !self.request.has_unverified_tls,
+            is_local: self.request.is_from_home,
             result,
         }
     }
@@ -243,14 +236,17 @@ impl Drop for PendingOutcome<'_> {
 
 impl SiteOutcomes {
     /// If the file is missing or damaged, the next failed request finds the route again.
-    pub fn load(file: PathBuf) -> Self {
+    pub fn load(path: &Path) -> Self {
         let suspects: Vec<SuspectRoute> =
-            serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).unwrap_or_default();
+            serde_json::from_slice(&std::fs::read(path).unwrap_or_default()).unwrap_or_default();
+        let file = File::options().write(true).create(true).truncate(false).open(path).inspect_err(|error| {
+            tracing::warn!(%error, file = %path.display(), "cannot open file of failing sites");
+        });
         Self {
             has_suspects: AtomicBool::new(!suspects.is_empty()),
             suspects: Mutex::new(suspects),
             unrouted: Mutex::default(),
-            file,
+            file: file.ok().map(Arc::new),
         }
     }
 
@@ -274,7 +270,7 @@ impl SiteOutcomes {
     }
 
     pub(super) fn record_unrouted_request(&self, client: IpAddr, port: u16, host: &str, path: &str) {
-        if is_local_client(client) {
+        if home_network::is_local_address(client) {
             self.unrouted.lock().record_request(port, host, path);
         }
     }
@@ -319,10 +315,15 @@ impl SiteOutcomes {
     }
 
     async fn save(&self) {
-        let (file, routes) = (self.file.clone(), self.failing_routes());
-        let write = move || sys::write_atomic(&file, &serde_json::to_vec(&routes)?);
+        let (Some(file), routes) = (self.file.clone(), self.failing_routes()) else { return };
+        let write = move || {
+            let json = serde_json::to_vec(&routes)?;
+            file.write_all_at(&json, 0)?;
+            file.set_len(json.len() as u64)?;
+            file.sync_data()
+        };
         if let Err(error) = sys::run_blocking(write).await {
-            tracing::warn!(%error, file = %self.file.display(), "cannot save failing sites");
+            tracing::warn!(%error, "cannot save failing sites");
         }
     }
 }

@@ -60,7 +60,7 @@ fn class_is_adopted_while_its_controller_has_no_ingress_class() {
 #[test]
 fn ingresses_keep_the_defaults_of_their_controller() {
     for (class, redirect, has_rewrite) in
-        [("traefik", HttpsRedirect::Never, false), ("nginx", HttpsRedirect::WithCertificate, true)]
+        [("traefik", HttpsRedirect::Never, false), ("nginx", HttpsRedirect::ForTlsHosts, true)]
     {
         let mut web = ingress("web", &[("rewrite-target", "/")], &[("a", "Prefix", "/app", "web")]);
         web["spec"]["ingressClassName"] = class.into();

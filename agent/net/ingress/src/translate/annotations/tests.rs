@@ -40,7 +40,7 @@ fn common_annotations_are_read() {
     assert_eq!(parsed.basic_auth.unwrap().secret, NamespacedName::new("shop", "users"));
     assert_eq!(parsed.policy.affinity.unwrap().name, "route");
     assert_eq!(parsed.policy.cors.unwrap().allowed_origins.len(), 2);
-    assert_eq!(parsed.policy.https_redirect, HttpsRedirect::WithCertificate);
+    assert_eq!(parsed.policy.https_redirect, HttpsRedirect::ForTlsHosts);
     assert_eq!(parse(&[("proxy-body-size", "0")]).policy.max_body_bytes, None);
     assert_eq!(parse(&[("ssl-redirect", "false")]).policy.https_redirect, HttpsRedirect::Never);
     let forced = parse(&[("force-ssl-redirect", "true"), ("ssl-redirect", "false")]);
@@ -258,7 +258,7 @@ fn annotations_select_http_or_https() {
         (("force-ssl-redirect", "True"), HttpsRedirect::Always, false),
         (("ssl-redirect", "FALSE"), HttpsRedirect::Never, false),
         ((ENTRY_POINTS, "websecure"), HttpsRedirect::Always, false),
-        ((ENTRY_POINTS, "web, websecure"), HttpsRedirect::WithCertificate, false),
+        ((ENTRY_POINTS, "web, websecure"), HttpsRedirect::ForTlsHosts, false),
         ((ENTRY_POINTS, "web"), HttpsRedirect::Never, true),
         (("traefik.ingress.kubernetes.io/router.tls", "true"), HttpsRedirect::Always, false),
         (("kubernetes.io/ingress.allow-http", "false"), HttpsRedirect::Always, false),

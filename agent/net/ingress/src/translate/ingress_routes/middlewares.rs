@@ -289,7 +289,7 @@ fn allow_list(spec: AllowListSpec) -> Result<RequestFilter, MiddlewareError> {
     };
     let status =
         status.ok_or_else(|| MiddlewareError::invalid("rejectStatusCode", "a status such as 404"))?;
-    Ok(RequestFilter::AllowList(networks, status))
+    Ok(RequestFilter::AllowList { networks, status, is_own: true })
 }
 
 fn redirect_scheme(spec: RedirectSchemeSpec) -> Result<RequestFilter, MiddlewareError> {

@@ -66,6 +66,9 @@ fn filter_for_route(filter: &RequestFilter, route: &Route) -> Option<RequestFilt
             let zone = format!("{} {}", route.owner, limit.zone).into();
             Some(RequestFilter::Limit(RequestLimit { zone, ..limit.clone() }))
         }
+        RequestFilter::AllowList { networks, status, .. } => {
+            Some(RequestFilter::AllowList { networks: networks.clone(), status: *status, is_own: false })
+        }
         filter if route.order.rank == RouteRank::AcmeChallenge => filter.for_acme_challenge(),
         filter => Some(filter.clone()),
     }

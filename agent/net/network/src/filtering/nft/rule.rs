@@ -53,6 +53,8 @@ pub enum MetaField {
     Mark,
     InputInterface,
     OutputInterface,
+    /// The `ARPHRD_` number of the input interface: two bytes in the order of the machine.
+    InputInterfaceType,
     /// The protocol above IP: one byte.
     TransportProtocol,
 }
@@ -63,6 +65,7 @@ impl MetaField {
             Self::Mark => 3,
             Self::InputInterface => 6,
             Self::OutputInterface => 7,
+            Self::InputInterfaceType => 8,
             Self::TransportProtocol => 16,
         }
     }

@@ -4,6 +4,7 @@
 //! settings are outdated.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
+use bramble_control_plane::peers::node_client::NodeClient;
 use futures::StreamExt;
+use home_network::HomeNetwork;
 use ingress::RunningIngressProxy;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Service;
@@ -23,16 +26,16 @@ use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::ingress_api;
 use crate::config::AgentConfig;
-use crate::networking::ingress_process::{
+use crate::networking::sites::ingress_process::{
     INGRESS_SUBCOMMAND, IngressProcessSettings, READY_LINE, describe_process,
 };
 
 const SSH_PORT: u16 = 22;
 const FAULT_POLL_INTERVAL: Duration = Duration::from_secs(10);
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pauses after the process failed. They double after each failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -44,6 +47,8 @@ type IngressDemand = Option<BTreeSet<u16>>;
 #[derive(Clone)]
 pub struct IngressSupervisor {
     settings: IngressProcessSettings,
+    working_directory: PathBuf,
+    home_network: watch::Receiver<HomeNetwork>,
     demand: watch::Sender<IngressDemand>,
     /// Whether a process with this program and these settings runs. `None` while a process is started, replaced or stopped.
     is_serving: watch::Sender<Option<bool>>,
@@ -56,12 +61,16 @@ pub struct IngressSupervisor {
 }
 
 impl IngressSupervisor {
-    pub fn new(config: &AgentConfig, node_name: &str, cluster_cidr: Ipv4Net) -> Self {
+    pub fn new(
+        config: &AgentConfig,
+        node_name: &str,
+        cluster_cidr: Ipv4Net,
+        home_network: watch::Receiver<HomeNetwork>,
+    ) -> Self {
         let settings = IngressProcessSettings {
             node_name: node_name.to_owned(),
             data_dir: config.data_dir.clone(),
-            control_socket: config.run_dir.join("ingress.sock"),
-            api_port: config.api_port,
+            control_socket: control_socket(&config.run_dir),
             cluster_cidr,
             reserved_ports: vec![SSH_PORT, config.api_port, config.kubelet_port, config.status_port],
             ingress: config.ingress.clone(),
@@ -70,6 +79,8 @@ impl IngressSupervisor {
         let (http, https) = (config.ingress.http_port, config.ingress.https_port);
         Self {
             settings,
+            working_directory: ingress_api::working_directory(&config.run_dir),
+            home_network,
             demand: watch::Sender::new(None),
             is_serving: watch::Sender::new(None),
             own_service: ObjectStore::default(),
@@ -89,6 +100,13 @@ impl IngressSupervisor {
         self.local_hosts.subscribe()
     }
 
+    /// Returns the task that connects the process with the API.
+    pub fn open_api_socket(&self, client: NodeClient) -> Result<impl Future<Output = ()> + use<>> {
+        let listener = ingress_api::bind_socket(&self.working_directory)
+            .with_context(|| format!("cannot create a socket in {}", self.working_directory.display()))?;
+        Ok(ingress_api::pass_requests_on(listener, client))
+    }
+
     pub async fn run(self, client: ApiClient, unreachable_networks: watch::Receiver<BTreeSet<IpNet>>) {
         let (demand_sender, demand) = (self.demand.clone(), self.demand.subscribe());
         let service_changes = ListWatch::new(ResourceApi::namespaced(client.clone(), INGRESS_NAMESPACE))
@@ -100,7 +118,7 @@ impl IngressSupervisor {
             () = ingress::watch_ingress_demand(client, ports, demand_sender, self.local_hosts.clone()) => {}
             () = self.keep_ports_published(demand.clone()) => {}
             () = self.follow_demand(demand) => {}
-            () = self.pass_on_unreachable_networks(unreachable_networks) => {}
+            () = self.pass_on_networks(unreachable_networks) => {}
         }
     }
 
@@ -123,19 +141,25 @@ impl IngressSupervisor {
     }
 
     /// Sends the networks after each change, and to each new process. Never returns.
-    async fn pass_on_unreachable_networks(&self, mut networks: watch::Receiver<BTreeSet<IpNet>>) {
-        let mut is_serving = self.is_serving.subscribe();
+    async fn pass_on_networks(&self, mut unreachable: watch::Receiver<BTreeSet<IpNet>>) {
+        let (mut is_serving, mut home) = (self.is_serving.subscribe(), self.home_network.clone());
+        let socket = &self.settings.control_socket;
         loop {
-            let current_networks = networks.borrow_and_update().clone();
+            let (networks, home_network) =
+                (unreachable.borrow_and_update().clone(), home.borrow_and_update().clone());
+            let send = async {
+                ingress::send_unreachable_networks(socket, networks).await?;
+                ingress::send_home_network(socket, home_network).await
+            };
             if *is_serving.borrow_and_update() == Some(true)
-                && let Err(error) =
-                    ingress::send_unreachable_networks(&self.settings.control_socket, current_networks).await
+                && let Err(error) = send.await
             {
                 // The process has ended, and its successor gets the networks.
-                tracing::debug!(%error, "cannot send unreachable networks to ingress process");
+                tracing::debug!(%error, "cannot send networks to ingress process");
             }
             tokio::select! {
-                Ok(()) = networks.changed() => {}
+                Ok(()) = unreachable.changed() => {}
+                Ok(()) = home.changed() => {}
                 _ = is_serving.changed() => {}
             }
         }
@@ -202,7 +226,9 @@ impl IngressSupervisor {
             let result = if is_needed {
                 self.run_process(&mut demand).await
             } else {
-                self.stop_process().await;
+                if let Err(error) = ingress::stop_ingress_proxy(&self.settings.control_socket).await {
+                    tracing::warn!(%error, "cannot stop ingress process");
+                }
                 self.is_serving.send_replace(Some(false));
                 let _ = demand.wait_for(|ports| is_process_needed(ports) == Some(true)).await;
                 Ok(())
@@ -226,7 +252,7 @@ impl IngressSupervisor {
         let mut process = match self.find_process(&description).await {
             Some(process) => process,
             None => {
-                start_process(&settings).await.context("cannot start the ingress process")?;
+                self.start_process(&settings).await.context("cannot start the ingress process")?;
                 self.find_process(&description).await.context("the ingress process has ended")?
             }
         };
@@ -243,15 +269,35 @@ impl IngressSupervisor {
         process.filter(|process| process.description == description)
     }
 
-    async fn stop_process(&self) {
-        let control_socket = &self.settings.control_socket;
-        if let Ok(mut process) = RunningIngressProxy::find(control_socket).await
-            && ingress::stop_ingress_proxy(control_socket).await.is_ok()
-            && timeout(STOP_TIMEOUT, process.wait_until_finished()).await.is_ok()
-        {
-            tracing::info!("stopped ingress process, since no ingress is left");
-        }
+    /// Starts the process, and waits until it serves all ports.
+    async fn start_process(&self, settings: &str) -> Result<()> {
+        let home_network = serde_json::to_string(&*self.home_network.borrow())?;
+        let mut child = Command::new("/proc/self/exe")
+            .arg0("bramble")
+            .args([INGRESS_SUBCOMMAND, settings, &home_network])
+            .current_dir(&self.working_directory)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            // Ctrl+C in the agent's terminal must not end it.
+            .process_group(0)
+            .spawn()?;
+        let output = child.stdout.take().context("the process has no output")?;
+        let mut line = String::new();
+        BufReader::new(output).read_line(&mut line).await?;
+        ensure!(line == READY_LINE, "the process has ended, the log shows the reason");
+        tracing::info!(pid = child.id(), "started ingress process");
+        Ok(())
     }
+}
+
+fn control_socket(run_dir: &Path) -> PathBuf {
+    run_dir.join("ingress.sock")
+}
+
+/// Ends the process of a node that has left its cluster, and removes its sockets.
+pub async fn remove_ingress(run_dir: &Path) -> std::io::Result<()> {
+    ingress::stop_ingress_proxy(&control_socket(run_dir)).await?;
+    sys::ignore_missing(std::fs::remove_dir_all(ingress_api::working_directory(run_dir))).map(drop)
 }
 
 fn node_ports_of_sites(service: &Service) -> impl Iterator<Item = u16> {
@@ -261,22 +307,4 @@ fn node_ports_of_sites(service: &Service) -> impl Iterator<Item = u16> {
 
 fn is_process_needed(demand: &IngressDemand) -> Option<bool> {
     demand.as_ref().map(|ports| !ports.is_empty())
-}
-
-/// Starts the process, and waits until it serves all ports.
-async fn start_process(settings: &str) -> Result<()> {
-    let mut child = Command::new("/proc/self/exe")
-        .arg0("bramble")
-        .args([INGRESS_SUBCOMMAND, settings])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        // Ctrl+C in the agent's terminal must not end it.
-        .process_group(0)
-        .spawn()?;
-    let output = child.stdout.take().context("the process has no output")?;
-    let mut line = String::new();
-    BufReader::new(output).read_line(&mut line).await?;
-    ensure!(line == READY_LINE, "the process has ended, the log shows the reason");
-    tracing::info!(pid = child.id(), "started ingress process");
-    Ok(())
 }

@@ -7,8 +7,8 @@ use network::IngressFrontends;
 use tokio::sync::watch;
 
 use crate::networking::floating_addresses::FloatingAddresses;
-use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
+use crate::networking::sites::ingress_supervisor::IngressSupervisor;
 
 /// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
 /// The watch of the settings of `floating_addresses` has to report to `progress`.
