@@ -10,6 +10,7 @@ mod default_tolerations;
 mod expressions;
 mod limit_ranger;
 mod mutation;
+mod namespace_boundary;
 mod namespace_lifecycle;
 mod node_restriction;
 mod pod_resize;
@@ -84,6 +85,7 @@ fn ordered_plugins(
         (ALWAYS, Box::new(service_account::TokenSecretAdmission(tokens))),
         ("NodeRestriction", Box::new(node_restriction::NodeRestriction)),
         ("PodSecurity", Box::new(pod_security::PodSecurity)),
+        (ALWAYS, Box::new(namespace_boundary::NamespaceBoundary)),
         ("Priority", Box::new(priority::PodPriority)),
         ("DefaultTolerationSeconds", Box::new(default_tolerations::DefaultTolerationSeconds)),
         ("DefaultStorageClass", Box::new(default_classes::DefaultStorageClass)),

@@ -58,12 +58,20 @@ impl AdmissionPlugin for PodSecurity {
     }
 }
 
+/// Returns how a pod or pod template violates the level `baseline`.
+pub(super) fn baseline_violations(pod: &Value) -> Vec<String> {
+    evaluate_pod(
+        PodSecurityStandard { level: PodSecurityLevel::Baseline, version: PodSecurityVersion::LATEST },
+        pod,
+    )
+}
+
 fn container_images(pod: &Value) -> Vec<(&str, &str)> {
     all_containers(&pod["spec"]).map(|c| (str_at(c, "/name"), str_at(c, "/image"))).collect()
 }
 
 /// Returns the object itself if it is a pod, or its pod template.
-fn find_pod_or_template<'a>(kind: &KindDescriptor, object: &'a Value) -> Option<&'a Value> {
+pub(super) fn find_pod_or_template<'a>(kind: &KindDescriptor, object: &'a Value) -> Option<&'a Value> {
     let (spec_path, _) = resources::find_pod_spec(&kind.group, &kind.plural, object)?;
     match spec_path.rsplit_once('.') {
         Some((template, _)) => object.pointer(&format!("/{}", template.replace('.', "/"))),
