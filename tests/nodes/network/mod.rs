@@ -2,6 +2,7 @@
 
 mod caught_up;
 mod client_addresses;
+mod closed;
 mod connect_redirect;
 mod dnat;
 pub mod dns;
