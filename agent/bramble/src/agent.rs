@@ -1,6 +1,7 @@
 //! The agent of a node. It runs the node's services while the node is in a cluster, and executes the commands
 //! of `kube-config`.
 
+mod access_commands;
 pub(crate) mod admin_socket;
 mod backup_commands;
 mod data_gate;
@@ -19,8 +20,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{
-    CommandError, CommandErrorCode, EnableMasterRequest, EnableWorkerRequest, KubeconfigRequest,
-    ProgressReporter, command_as_root,
+    CommandError, CommandErrorCode, EnableMasterRequest, EnableWorkerRequest, ProgressReporter,
+    command_as_root,
 };
 use anyhow::{Context, Result, bail, ensure};
 use bramble_control_plane::ClusterBootstrap;
@@ -574,16 +575,5 @@ impl NodeAgent {
     fn describe_start_error(&self) -> String {
         let status = self.status.read();
         status.start_error.clone().unwrap_or_else(|| "this node is still starting".into())
-    }
-
-    /// Executes `kube-config kubeconfig`.
-    pub async fn create_kubeconfig(&self, request: KubeconfigRequest) -> Result<String> {
-        let node = self.require_running_node()?;
-        let (access, port) = (node.control_plane.administrator_access(), self.config.api_port);
-        if request.print {
-            return access.create_kubeconfig(SocketAddr::new(node.state.address()?, port)).await;
-        }
-        access.write_kubeconfig(&self.files, port).await?;
-        Ok(format!("kubeconfig: {}", self.files.kubeconfig_path().display()))
     }
 }

@@ -37,7 +37,7 @@ pub use messages::image::{ImageCommand, ImageQuery, NodeImage};
 pub use messages::node::{
     AdministratorAccessRequest, AgentInfo, AgentRole, DisableNodeRequest, EnableMasterRequest,
     EnableWorkerRequest, InfoQuery, JoinTokenRequest, KubeconfigRequest, LoadImagesRequest, PodPathQuery,
-    ProblemQuery, ReleaseDataRequest, ServiceQuery,
+    ProblemQuery, ReleaseDataRequest, ServiceQuery, SignInRequest, UserKubeconfigRequest,
 };
 pub use messages::notify::{NotificationFormat, NotifyRequest, NotifyStatus};
 pub use messages::pod_path::{PodPath, PodPathProbe, PodPathResult, PodTransport};

@@ -62,6 +62,8 @@ routes! {
     ReleaseDataRequest => "/release-data" -> (),
     RestoreRequest => "/restore" -> String,
     ServiceQuery => "/services" -> Vec<ServiceListener>,
+    SignInRequest => "/sign-in" -> String,
+    UserKubeconfigRequest => "/user-kubeconfig" -> String,
     JoinTokenRequest => "/token" -> String,
     VolumeErasureQuery => "/volumes" -> Vec<DeletedVolumeSummary>,
     VolumeQuery => "/volumes" -> VolumeList,

@@ -10,19 +10,19 @@ use std::process::ExitCode;
 
 use agent_socket::{
     AGENT_SOCKET, CommandErrorCode, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
-    JoinTokenRequest, KubeconfigRequest, command_as_root, is_in_sudo_path,
+    JoinTokenRequest, command_as_root, is_in_sudo_path,
 };
 use anyhow::{Result, bail};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
 use cluster::key_command::KeyCommand;
-use cluster::pki::CLUSTER_LOCAL_NAME;
 use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::cluster::{
-    addons, addresses, certificates, disable_node, healthy, image, info, notify, services, upgrade, volume,
+    access, addons, addresses, certificates, disable_node, healthy, image, info, notify, services, upgrade,
+    volume,
 };
 use crate::commands::machine::{check, data_disk, first_boot, hardware, support_bundle};
 use crate::commands::{backup, completion, install, uninstall};
@@ -123,12 +123,10 @@ enum KubeConfigCommand {
     Image(image::ImageSubcommand),
     /// Print a new token for enable-worker.
     Token,
-    /// Write the administrator's kubeconfig on this node, for kubectl.
-    Kubeconfig {
-        /// Print a kubeconfig for another computer instead.
-        #[arg(long)]
-        print: bool,
-    },
+    /// Write the administrator's kubeconfig on this node, or print, list and revoke kubeconfigs for other computers.
+    Kubeconfig(access::KubeconfigArgs),
+    /// Print a link and a QR code that sign you in at the status page.
+    SignIn,
     /// Show or set the address at which the cluster answers whichever node is off.
     ClusterAddress(addresses::ClusterAddressArgs),
     /// Show or set the addresses from which each service of type LoadBalancer gets its own.
@@ -375,16 +373,10 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             let token = post_to_agent(socket, &JoinTokenRequest).await?;
             if json { print_json(&json!({"token": token}))? } else { print_line(token) }
         }
-        KubeConfigCommand::Kubeconfig { print } => {
-            let request = KubeconfigRequest { print: *print };
-            let result = post_to_agent(socket, &request).await?;
-            if !json && result.contains(CLUSTER_LOCAL_NAME) {
-                eprintln!(
-                    "Where kubectl cannot resolve {CLUSTER_LOCAL_NAME}: kubectl config use-context bramble-node"
-                );
-            }
-            if json && *print { print_json(&json!({"kubeconfig": result}))? } else { print_line(result) }
+        KubeConfigCommand::Kubeconfig(args) => {
+            access::run_kubeconfig(args, socket, json, confirmation).await?
         }
+        KubeConfigCommand::SignIn => access::sign_in(socket, json).await?,
         KubeConfigCommand::ClusterAddress(args) => addresses::run_cluster_address(args, socket, json).await?,
         KubeConfigCommand::AddressPool(args) => addresses::run_address_pool(args, socket, json).await?,
         KubeConfigCommand::ChangeRanges(args) => addresses::change_ranges(args, socket, confirmation).await?,

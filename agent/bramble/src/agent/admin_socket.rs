@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use agent_socket::{
     AddonLossQuery, AddonQuery, AdministratorAccessRequest, CommandError, CommandServer, ImageQuery,
-    InfoQuery, JoinTokenRequest, NamespacePlanQuery, PodPathQuery, ProblemQuery, ReleaseDataRequest,
-    ServiceQuery, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
+    InfoQuery, JoinTokenRequest, KubeconfigRequest, NamespacePlanQuery, PodPathQuery, ProblemQuery,
+    ReleaseDataRequest, ServiceQuery, SignInRequest, VolumeErasureQuery, VolumeQuery, VolumeRestoreRequest,
 };
 use anyhow::{Context, Result};
 use tokio::net::UnixListener;
@@ -54,7 +54,9 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
             agent.administrator_access()?.create_local_kubeconfig(agent.config.api_port).await
         })
         .handle(async |agent, JoinTokenRequest, _| agent.administrator_access()?.create_join_token().await)
-        .handle(async |agent, request, _| agent.create_kubeconfig(request).await)
+        .handle(async |agent, KubeconfigRequest {}, _| agent.write_node_kubeconfig().await)
+        .handle(async |agent, request, _| agent.create_user_kubeconfig(request).await)
+        .handle(async |agent, SignInRequest, _| agent.create_sign_in_link().await)
         .handle(async |agent, request, _| {
             agent.require_running_node()?.control_plane.run_key_command(request).await
         })

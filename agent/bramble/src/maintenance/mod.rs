@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod certificates;
+pub(crate) mod kubeconfig_expiry;
 pub(crate) mod ledger;
 pub(crate) mod notifier;
 pub(crate) mod settings;

@@ -33,6 +33,7 @@ use tokio::sync::{Notify, watch};
 use crate::config::AgentConfig;
 use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
 use crate::maintenance::certificates::start_site_certificates;
+use crate::maintenance::kubeconfig_expiry::start_kubeconfig_expiry_check;
 use crate::maintenance::ledger::LedgerService;
 use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
@@ -72,6 +73,7 @@ pub struct RunningNode {
     pub roster: MemberRoster,
     pub health_check: NodeHealthCheck,
     pub problems: dashboard::ProblemFinder,
+    pub status_sessions: Arc<dashboard::SessionStore>,
     pub progress: NodeProgress,
     pub state_fetcher: StateFetcher,
     pub backups: Arc<auto_backup::BackupService>,
@@ -200,10 +202,11 @@ impl RunningNode {
         let address_section = starter.start_settings(backups.clone())?;
         start_site_certificates(&plane, &config.data_dir);
         start_volume_secrets(&plane);
+        start_kubeconfig_expiry_check(&plane);
         starter.start_upgrader();
         starter.start_outcome_reports(&kubelet, &pod_network, &metrics);
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
-        let problems =
+        let (problems, status_sessions) =
             starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics)?;
         starter.spawner.spawn_until_shutdown(ledger.clone().run(problems.clone()));
         starter.start_notifier(ledger, outage_report, &raft_status);
@@ -219,6 +222,7 @@ impl RunningNode {
             roster: plane.roster.clone(),
             health_check,
             problems,
+            status_sessions,
             progress,
             state_fetcher,
             backups,

@@ -55,13 +55,23 @@ pub struct EnableWorkerRequest {
     pub address: Option<IpAddr>,
 }
 
-/// The body of `POST /kubeconfig`.
+/// Writes the node's own kubeconfig.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct KubeconfigRequest {
-    /// Return a kubeconfig for other computers instead of writing the node's own.
-    #[serde(default)]
-    pub print: bool,
+pub struct KubeconfigRequest {}
+
+/// The response is a kubeconfig for another computer. Its user has no rights without a binding.
+///
+/// This request has its own route, because an older agent would ignore the user and return an administrator's kubeconfig.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UserKubeconfigRequest {
+    pub user: String,
+    /// The namespace that kubectl uses by default.
+    pub namespace: Option<String>,
 }
+
+/// The response is a link that starts one session of this node's status pages.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SignInRequest;
 
 /// The response is a kubeconfig with which a command on this node uses the API. It is not written to the disk.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use crate::output::table::align_columns;
 
 /// The commands under their headings, in the order of `--help`.
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Inspect", &["info", "mute", "unmute", "check", "services", "support-bundle"]),
+    ("Inspect", &["info", "sign-in", "mute", "unmute", "check", "services", "support-bundle"]),
     ("Nodes", &["enable-master", "enable-worker", "disable-node", "token", "revoke-node"]),
     (
         "Applications",

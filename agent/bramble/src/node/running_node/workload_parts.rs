@@ -369,7 +369,7 @@ impl NodeStarter<'_> {
         health_check: &NodeHealthCheck,
         usage: UsageReportCollector,
         metrics: &NodeMetrics,
-    ) -> Result<dashboard::ProblemFinder> {
+    ) -> Result<(dashboard::ProblemFinder, Arc<dashboard::SessionStore>)> {
         let certificates = StatusCertificates::new(self.plane.tls.kubelet_server.subscribe());
         self.spawner
             .spawn_until_shutdown(certificates.clone().follow(self.client.clone(), self.settings.clone()));
@@ -388,7 +388,7 @@ impl NodeStarter<'_> {
             cluster_domain: &self.state.settings.domain,
             metrics,
         };
-        let dashboard::StatusPages { router, problems } = parts.into_pages();
+        let dashboard::StatusPages { router, problems, sessions } = parts.into_pages();
         self.spawner.tasks.spawn(status_port::serve_status_port(
             listener,
             certificates.server_config()?,
@@ -396,7 +396,7 @@ impl NodeStarter<'_> {
             self.visitor_check(),
             self.spawner.shutdown.clone(),
         ));
-        Ok(problems)
+        Ok((problems, sessions))
     }
 
     fn watch_certificate_expiry(&self) -> watch::Receiver<CertificateExpiry> {

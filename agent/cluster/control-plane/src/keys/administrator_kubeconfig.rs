@@ -1,5 +1,5 @@
-//! The administrator's kubeconfig. The one on the node is renewed together with the node's certificates. Those
-//! that `kube-config kubeconfig --print` creates for other machines are valid until the CA is replaced.
+//! Kubeconfigs. The administrator's kubeconfig on the node is renewed together with the node's certificates. A kubeconfig
+//! of `kube-config kubeconfig --print` is valid for one year, and has only the rights of its user's bindings.
 
 use std::net::SocketAddr;
 
@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::pki::{CertificateAndKey, CertificateAuthority, MASTERS_GROUP};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use sys::unix_now;
 
 use crate::keys::ca_rotation::ClusterCas;
@@ -20,8 +21,20 @@ pub(crate) const DEFAULT_CONTEXT: &str = "bramble";
 /// The context with the address of the node that printed the kubeconfig.
 const NODE_CONTEXT: &str = "bramble-node";
 
-/// Creates a kubeconfig with a new administrator certificate. `cluster_server` is a host and port that outlive the node.
-pub fn create_administrator_kubeconfig(
+const ADMINISTRATOR_USER: &str = "kubernetes-admin";
+
+/// The user of a kubeconfig for another machine.
+#[derive(Serialize, Deserialize)]
+pub struct KubeconfigUser {
+    pub name: String,
+    /// The namespace that kubectl uses by default.
+    pub namespace: Option<String>,
+}
+
+/// Creates a kubeconfig with a new certificate. `cluster_server` is a host and port that outlive the node. Without a user,
+/// the certificate is an administrator's.
+pub(crate) fn create_remote_kubeconfig(
+    user: Option<&KubeconfigUser>,
     cas: &ClusterCas,
     node_server: SocketAddr,
     cluster_server: Option<String>,
@@ -31,8 +44,12 @@ pub fn create_administrator_kubeconfig(
         cluster_server.map_or_else(|| node_server.clone(), |server| format!("https://{server}"));
     let contexts = &[(DEFAULT_CONTEXT, default_server.as_str()), (NODE_CONTEXT, &node_server)];
     // Nothing renews this kubeconfig, so a certificate of the old CA would stop working at the end of a rotation.
-    let administrator = create_administrator(&cas.newest_authority()?)?;
-    Ok(render_kubeconfig(contexts, &cas.trusted_certificates(), &administrator))
+    let authority = cas.newest_authority()?.with_limited_lifetime(unix_now());
+    let client = match user {
+        Some(user) => authority.create_client_certificate(&user.name, &[])?,
+        None => create_administrator(&authority)?,
+    };
+    Ok(render_user_kubeconfig(user, contexts, &cas.trusted_certificates(), &client))
 }
 
 /// Writes a new administrator kubeconfig to the node's data directory.
@@ -58,20 +75,34 @@ pub(crate) fn write_kubeconfig(
 }
 
 pub(crate) fn create_administrator(authority: &CertificateAuthority) -> Result<CertificateAndKey> {
-    Ok(authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?)
+    Ok(authority.create_client_certificate(ADMINISTRATOR_USER, &[MASTERS_GROUP])?)
 }
 
 /// Renders a kubeconfig with a client certificate. Each context has a name and a server.
 pub(crate) fn render_kubeconfig(contexts: &[(&str, &str)], ca: &str, client: &CertificateAndKey) -> String {
+    render_user_kubeconfig(None, contexts, ca, client)
+}
+
+fn render_user_kubeconfig(
+    user: Option<&KubeconfigUser>,
+    contexts: &[(&str, &str)],
+    ca: &str,
+    client: &CertificateAndKey,
+) -> String {
+    // Without quotes, YAML would read a namespace such as `2027` as a number.
+    let namespace =
+        user.and_then(|user| user.namespace.as_ref()).map(|name| format!("    namespace: {name:?}\n"));
+    let (user, namespace) =
+        (user.map_or(ADMINISTRATOR_USER, |user| &user.name), namespace.unwrap_or_default());
     let [ca, certificate, key] = [ca, &client.certificate, &client.key].map(|text| BASE64.encode(text));
     let render_cluster = |(name, server): &(&str, &str)| {
         format!("- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n")
     };
     let render_context = |(name, _): &(&str, &str)| {
-        format!("- name: {name}\n  context:\n    cluster: {name}\n    user: kubernetes-admin\n")
+        format!("- name: {name}\n  context:\n    cluster: {name}\n    user: {user}\n{namespace}")
     };
     format!(
-        "apiVersion: v1\nkind: Config\nclusters:\n{}users:\n- name: kubernetes-admin\n  user:\n    \
+        "apiVersion: v1\nkind: Config\nclusters:\n{}users:\n- name: {user}\n  user:\n    \
          client-certificate-data: {certificate}\n    client-key-data: {key}\ncontexts:\n{}current-context: {DEFAULT_CONTEXT}\n",
         contexts.iter().map(render_cluster).collect::<String>(),
         contexts.iter().map(render_context).collect::<String>(),
@@ -124,6 +155,21 @@ impl NodeKubeconfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kubeconfig_names_its_user_and_namespace() {
+        let user =
+            KubeconfigUser { name: "kubeconfig:anna:1f".to_owned(), namespace: Some("2027".to_owned()) };
+        let client = CertificateAndKey { certificate: "certificate".to_owned(), key: "key".to_owned() };
+        let text =
+            render_user_kubeconfig(Some(&user), &[(DEFAULT_CONTEXT, "https://node1:6443")], "CA", &client);
+        let document = resources::encoding::yaml::read_document(&text).unwrap().value;
+        assert_eq!(document["users"][0]["name"], user.name);
+        assert_eq!(
+            document["contexts"][0]["context"],
+            serde_json::json!({"cluster": "bramble", "user": user.name, "namespace": "2027"})
+        );
+    }
 
     #[test]
     fn renewed_kubeconfig_keeps_its_server() {

@@ -13,7 +13,7 @@ use http::Request;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::administrator_access::AdministratorAccess;
-use crate::keys::administrator_kubeconfig::{create_administrator_kubeconfig, write_kubeconfig};
+use crate::keys::administrator_kubeconfig::{KubeconfigUser, create_remote_kubeconfig, write_kubeconfig};
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::sync::read_response;
@@ -29,27 +29,37 @@ const MDNS_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum CredentialRequest {
     JoinToken,
-    Kubeconfig { node_server: SocketAddr, has_own_local_name: bool },
+    /// Only agents of older versions send this request, during an upgrade. They create no binding.
+    Kubeconfig {
+        node_server: SocketAddr,
+        has_own_local_name: bool,
+    },
+    /// This is not a field of `Kubeconfig`, because an older leader would ignore it and sign an administrator's certificate.
+    UserKubeconfig {
+        node_server: SocketAddr,
+        has_own_local_name: bool,
+        user: KubeconfigUser,
+    },
 }
 
 impl CredentialRequest {
     pub(crate) async fn issue(self, keys: &ClusterKeys) -> Result<String> {
-        match self {
-            Self::JoinToken => Ok(create_join_token(&keys.kv, JOIN_TOKEN_LIFETIME).await?.to_string()),
-            Self::Kubeconfig { node_server, has_own_local_name } => {
-                let port = node_server.port();
-                let cluster_server = match keys.cluster_address() {
-                    Some(address) => Some(SocketAddr::new(address, port).to_string()),
-                    None => has_own_local_name.then(|| format!("{CLUSTER_LOCAL_NAME}:{port}")),
-                };
-                let kubeconfig = create_administrator_kubeconfig(
-                    &ClusterCas::load(&keys.kv)?,
-                    node_server,
-                    cluster_server,
-                )?;
-                Ok(kubeconfig.trim_end().to_owned())
+        let (node_server, has_own_local_name, user) = match self {
+            Self::JoinToken => {
+                return Ok(create_join_token(&keys.kv, JOIN_TOKEN_LIFETIME).await?.to_string());
             }
-        }
+            Self::Kubeconfig { node_server, has_own_local_name } => (node_server, has_own_local_name, None),
+            Self::UserKubeconfig { node_server, has_own_local_name, user } => {
+                (node_server, has_own_local_name, Some(user))
+            }
+        };
+        let port = node_server.port();
+        let cluster_server = match keys.cluster_address() {
+            Some(address) => Some(SocketAddr::new(address, port).to_string()),
+            None => has_own_local_name.then(|| format!("{CLUSTER_LOCAL_NAME}:{port}")),
+        };
+        let cas = ClusterCas::load(&keys.kv)?;
+        Ok(create_remote_kubeconfig(user.as_ref(), &cas, node_server, cluster_server)?.trim_end().to_owned())
     }
 }
 
@@ -62,10 +72,10 @@ impl AdministratorAccess {
     }
 
     /// Returns a kubeconfig for other machines. A node with a replica needs no leader for it.
-    pub async fn create_kubeconfig(&self, node_server: SocketAddr) -> Result<String> {
+    pub async fn create_kubeconfig(&self, node_server: SocketAddr, user: KubeconfigUser) -> Result<String> {
         let has_own_local_name =
             self.cluster_keys.cluster_address().is_none() && self.has_own_local_name(node_server).await;
-        let request = CredentialRequest::Kubeconfig { node_server, has_own_local_name };
+        let request = CredentialRequest::UserKubeconfig { node_server, has_own_local_name, user };
         match self.load_current_cas() {
             Some(_) => request.issue(&self.cluster_keys).await,
             None => self.ask_leader(&request).await,

@@ -1,5 +1,6 @@
 //! The subcommands for a running cluster and its nodes.
 
+pub(crate) mod access;
 pub(crate) mod addons;
 pub(crate) mod addresses;
 pub(crate) mod certificates;
