@@ -281,4 +281,87 @@ fn status_pages_can_require_a_token() {
         assert_eq!(cluster.run(1, &format!("{request} {header}")), status, "{account}");
     }
     assert_eq!(cluster.run(1, "curl -s http://127.0.0.1:8080/healthz"), "ok\n");
+    check_sign_in_link(cluster);
+    check_named_kubeconfigs(cluster);
+    check_editors_of_privileged_namespaces(cluster);
+}
+
+fn check_sign_in_link(cluster: &TestCluster) {
+    let output = cluster.run(1, "kube-config sign-in");
+    let (link, origin) =
+        (output.lines().last().unwrap_or_default(), format!("http://{}:8080", cluster.node_address(1)));
+    assert!(link.starts_with(&format!("{origin}/login/")) && output.contains('█'), "{output}");
+    for (cookies, status) in [("first", "200"), ("second", "401")] {
+        let curl = format!("curl -s -o /dev/null -b {cookies}.cookies -c {cookies}.cookies");
+        let requests = format!("{curl} {link}; {curl} -w '%{{http_code}}' {origin}/api/status");
+        assert_eq!(cluster.run(1, &requests), status, "{cookies} use of the link");
+    }
+    let account = "--as system:serviceaccount:kube-system:bramble-status-page";
+    assert_eq!(cluster.try_run(1, &format!("kubectl auth can-i create pods {account}")).stdout.trim(), "no");
+}
+
+fn check_named_kubeconfigs(cluster: &TestCluster) {
+    let print =
+        |file: &str, flags: &str| cluster.run(1, &format!("kube-config kubeconfig --print {flags} > {file}"));
+    let kubectl =
+        |file: &str, words: &str| format!("kubectl --kubeconfig {file} --context bramble-node {words}");
+    let assert_forbidden = |file: &str, words: &str| {
+        let error = cluster.expect_failure(1, &kubectl(file, words));
+        assert!(error.contains("forbidden"), "{file}: {words}: {error}");
+    };
+    cluster.run(1, "kubectl create namespace shop");
+    print("owner", "");
+    print("anna", "--name anna --role edit --namespace shop");
+    print("ben", "--name ben --role view --namespace shop");
+    cluster.run(1, &kubectl("owner", "get secrets -A"));
+    cluster.run(1, &kubectl("anna", "create configmap prices"));
+    cluster.run(1, &kubectl("ben", "get configmap prices"));
+    assert_forbidden("anna", "-n default get configmaps");
+    assert_forbidden("ben", "delete configmap prices");
+    let certificate = cluster.run(1, "sed -n 's/.*client-certificate-data: //p' owner | base64 -d");
+    let openssl =
+        |flags: &str| cluster.run_on_host(&format!("echo '{certificate}' | openssl x509 -noout {flags}"));
+    let subject = openssl("-subject").stdout;
+    assert!(
+        subject.contains("kubeconfig:administrator-") && !subject.contains("system:masters"),
+        "{subject}"
+    );
+    assert_eq!([364, 366].map(|days| openssl(&format!("-checkend {}", days * 24 * 3600)).code), [0, 1]);
+
+    let expiry = "bramble.io/kubeconfig-expiry=$(date -u -d @$(($(date +%s) + 86400)) +%FT%TZ)";
+    cluster.run(
+        1,
+        &format!("kubectl -n shop annotate rolebinding -l bramble.io/kubeconfig=ben --overwrite {expiry}"),
+    );
+    let list = cluster.run(1, "kube-config kubeconfig --list");
+    assert!(list.contains("anna") && list.contains("warning: ben expires soon"), "{list}");
+    cluster.wait_for_success(1, "kube-config info | grep 'The kubeconfig ben expires'");
+
+    cluster.run(1, "kube-config kubeconfig --revoke anna");
+    assert_forbidden("anna", "get configmaps");
+    // The same name does not revive the revoked certificate.
+    print("anna2", "--name anna --role edit --namespace shop");
+    cluster.run(1, &kubectl("anna2", "get configmaps"));
+    assert_forbidden("anna", "get configmaps");
+    print("anna3", "--name anna --yes");
+    assert_forbidden("anna2", "get configmaps");
+    cluster.run(1, "kube-config kubeconfig --revoke anna");
+    assert_forbidden("anna3", "get configmaps");
+}
+
+fn check_editors_of_privileged_namespaces(cluster: &TestCluster) {
+    cluster.run(
+        1,
+        r#"kubectl -n shop create cronjob tool --image=busybox --schedule=@yearly && kubectl -n shop patch cronjob tool \
+           -p '{"spec":{"jobTemplate":{"spec":{"template":{"spec":{"hostPID":true}}}}}}'"#,
+    );
+    let grant = "kube-config kubeconfig --print --role edit --namespace";
+    for (namespace, reason) in
+        [("shop", "cronjobs/tool"), ("default", "\"viewer\""), ("kube-system", "Secrets")]
+    {
+        let error = cluster.expect_failure(1, &format!("{grant} {namespace}"));
+        assert!(error.contains("--yes") && error.contains(reason), "{namespace}: {error}");
+    }
+    assert!(!cluster.run(1, "kube-config kubeconfig --list").contains("edit"));
+    cluster.run(1, &format!("{grant} shop --yes"));
 }
