@@ -31,11 +31,13 @@ pub async fn run_notify_command(
             return Ok(describe_settings(&settings));
         }
         NotifyRequest::SetDestination { url, format } => {
+            url_credentials::check_unambiguous(&url)?;
             let destination = settings.new_destination(SecretUrl::try_from(url)?, format);
             send_test_message(&destination, node_name).await?;
             settings.destination = Some(destination);
         }
         NotifyRequest::SetHeartbeat(url) => {
+            url.as_deref().map(url_credentials::check_unambiguous).transpose()?;
             settings.heartbeat = url.map(SecretUrl::try_from).transpose()?;
             if let Some(url) = &settings.heartbeat {
                 let result = send_heartbeat(url).await;

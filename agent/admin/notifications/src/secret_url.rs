@@ -30,7 +30,11 @@ pub(crate) enum WebhookService {
 impl SecretUrl {
     /// The scheme, host and port, for the administrator.
     pub fn server(&self) -> String {
-        self.0.origin().ascii_serialization()
+        // A stored URL may be ambiguous, and its host may then be a part of the password.
+        match url_credentials::check_unambiguous(self.0.as_str()) {
+            Ok(()) => self.0.origin().ascii_serialization(),
+            Err(_) => format!("{}://HOST", self.0.scheme()),
+        }
     }
 
     /// The path of an ntfy topic has one segment. The webhooks of Home Assistant, Slack and Mattermost have several.
@@ -99,5 +103,13 @@ mod tests {
         }
         let url = SecretUrl::try_from("https://me:pw@nas.example:8443/topic?a=b".to_owned()).unwrap();
         assert_eq!(format!("{url:?} {}", url.server()), "SecretUrl https://nas.example:8443");
+    }
+
+    #[test]
+    fn part_of_a_password_is_not_shown_as_the_server() {
+        for password in ["p@ss#1", "p@ss/1", "p@ss?1", "123/ss"] {
+            let url = SecretUrl::try_from(format!("https://me:{password}@nas.example/topic")).unwrap();
+            assert_eq!(url.server(), "https://HOST");
+        }
     }
 }

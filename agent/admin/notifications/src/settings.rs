@@ -31,6 +31,8 @@ pub enum NotifyError {
     NotPublished(#[from] NotPublishedError),
     #[error(transparent)]
     Url(#[from] InvalidUrlError),
+    #[error(transparent)]
+    AmbiguousUrl(#[from] url_credentials::AmbiguousUrlError),
     #[error("nothing was changed, because the {request} to {server} failed")]
     Delivery { request: &'static str, server: String, source: DeliveryError },
     #[error(

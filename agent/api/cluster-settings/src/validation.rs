@@ -11,6 +11,7 @@ use resources::validation::status_causes::{StatusCauses, invalid_long_value, inv
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
+use url_credentials::hide_credentials;
 
 use crate::certificates::{AcmeSpec, CertificatesSpec};
 use crate::spec::{SettingsSpec, parse_network};
@@ -26,8 +27,8 @@ pub fn validate_spec(spec: &Value) -> StatusCauses {
         for item in items {
             if let Some(expected) = find_unmet_expectation(field, item) {
                 causes.push(invalid_value(
-                    describe_fields([field]),
-                    item.clone(),
+                    describe_fields([&hide_credentials(field)]),
+                    item.as_str().map_or_else(|| item.clone(), |text| hide_credentials(text).into()),
                     &format!("must be {expected}"),
                 ));
             }
@@ -235,6 +236,21 @@ mod tests {
             };
             assert!(list_refused_fields(valid).is_empty(), "{field}");
             assert_eq!(list_refused_fields(invalid), [describe_fields([&field.to_owned()])]);
+        }
+    }
+
+    #[test]
+    fn refusals_have_no_part_of_a_password() {
+        let url = "ftp://me:hunter@hunter#hunter@nas/a";
+        for spec in [
+            json!({"registries": {"docker.io": {"mirrors": [url]}}}),
+            json!({"registries": {url: {"insecure": true}}}),
+            json!({"updates": {"index": url}}),
+            json!({"notifications": {"enabled": true, "secretName": url}}),
+            json!({"certificates": {"acme": {"enabled": false, "directory": url, "resolvers": [url]}}}),
+        ] {
+            let causes = format!("{:?}", validate_spec(&spec));
+            assert!(causes.contains("nas") && !causes.contains("hunter"), "{causes}");
         }
     }
 }

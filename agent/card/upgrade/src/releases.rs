@@ -8,6 +8,7 @@ use update_bundle::{
     BundleManifest, BundleReadError, MAX_BUNDLE_HEAD_SIZE, MAX_INDEX_SIZE, ManifestError,
     PUBLISHER_INDEX_FILE, ReleaseNotice, TrustedKeys, UpdateIndex, UpdateIndexError,
 };
+use url_credentials::hide_credentials;
 
 use crate::source::{BundleSourceError, is_web_address, read_head};
 
@@ -42,19 +43,19 @@ pub enum ReleaseLookupError {
     ReadIndex(#[source] BundleSourceError),
     #[error("cannot read the address of the update index in /{PUBLISHER_INDEX_FILE}")]
     ReadPublisherIndex(#[source] std::io::Error),
-    #[error("the update index {location} is refused")]
+    #[error("the update index {} is refused", hide_credentials(location))]
     InvalidIndex {
         location: String,
         #[source]
         source: UpdateIndexError,
     },
-    #[error("the update index {location} has no bundle for the board {board}")]
+    #[error("the update index {} has no bundle for the board {board}", hide_credentials(location))]
     UnknownBoard { location: String, board: String },
     #[error("the update index has the invalid address {0:?}")]
     InvalidAddress(String),
     #[error(transparent)]
     ReadBundle(BundleSourceError),
-    #[error("cannot use {location}")]
+    #[error("cannot use {}", hide_credentials(location))]
     InvalidBundle {
         location: String,
         #[source]
@@ -62,7 +63,7 @@ pub enum ReleaseLookupError {
     },
     #[error("{0} is incomplete; copy it again")]
     IncompleteBundle(String),
-    #[error("the update index lists {location} as {listed}, but it is {actual}")]
+    #[error("the update index lists {} as {listed}, but it is {actual}", hide_credentials(location))]
     WrongBundle { location: String, listed: String, actual: String },
 }
 
@@ -243,6 +244,19 @@ mod tests {
         assert!(error.contains("0.3.0.update") && error.contains("not signed by a key"), "{error}");
         releases.keys.add_pem("new", &releases.signing_key.public_key_pem()).unwrap();
         assert_eq!(find(&releases, &index, "0.2.0").await.unwrap().unwrap().manifest.version, "0.3.0");
+    }
+
+    #[tokio::test]
+    async fn errors_have_no_part_of_a_password() {
+        let releases = TestReleases::start().await;
+        let address = releases.url("update-index.json").replace("http://", "");
+        // The second URL has an invalid port, so it causes no request.
+        for start in
+            ["http://me:hunter@hunter@", "http://me:hunter#hunter@", "ftp://me:hunter@", "me:hunter@"]
+        {
+            let error = find(&releases, &format!("{start}{address}"), "0.1.0").await.unwrap_err();
+            assert!(error.contains(&address) && !error.contains("hunter"), "{error}");
+        }
     }
 
     #[tokio::test]

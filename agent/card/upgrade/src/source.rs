@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use http::{StatusCode, header};
 use tls_trust::{TrustError, TrustedCertificates, client_config_builder};
 use tokio::sync::mpsc;
+use url_credentials::hide_credentials;
 
 /// Maximum number of downloaded chunks that wait to be written to the card.
 const MAX_QUEUED_CHUNKS: usize = 16;
@@ -22,9 +23,9 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Why a bundle or an index cannot be read from a file or a server.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleSourceError {
-    #[error("{0}: only http and https addresses, and files, can be read")]
+    #[error("{}: only http and https addresses, and files, can be read", hide_credentials(.0))]
     UnsupportedScheme(String),
-    #[error("cannot open {}", path.display())]
+    #[error("cannot open {}", hide_credentials(&path.to_string_lossy()))]
     Open {
         path: PathBuf,
         #[source]
@@ -34,15 +35,15 @@ pub enum BundleSourceError {
     HttpClient(#[source] reqwest::Error),
     #[error("cannot prepare HTTPS requests")]
     Trust(#[from] TrustError),
-    #[error("cannot request {url}")]
+    #[error("cannot request {}", hide_credentials(url))]
     Request {
         url: String,
         #[source]
         source: reqwest::Error,
     },
-    #[error("{url}: the server answers {status}")]
+    #[error("{}: the server answers {status}", hide_credentials(url))]
     UnexpectedStatus { url: String, status: StatusCode },
-    #[error("{url}: the download was interrupted")]
+    #[error("{}: the download was interrupted", hide_credentials(url))]
     Interrupted {
         url: String,
         #[source]
@@ -82,7 +83,9 @@ pub(crate) async fn read_head(location: &str, limit: usize) -> Result<Vec<u8>, B
         match response.chunk().await {
             Ok(Some(chunk)) => head.extend_from_slice(&chunk),
             Ok(None) => break,
-            Err(source) => return Err(BundleSourceError::Interrupted { url: location, source }),
+            Err(source) => {
+                return Err(BundleSourceError::Interrupted { url: location, source: source.without_url() });
+            }
         }
     }
     head.truncate(limit);
@@ -149,8 +152,10 @@ async fn request_from_offset(
     if offset > 0 {
         request = request.header(header::RANGE, format!("bytes={offset}-"));
     }
-    let response =
-        request.send().await.map_err(|source| BundleSourceError::Request { url: url.to_owned(), source })?;
+    let response = request
+        .send()
+        .await
+        .map_err(|source| BundleSourceError::Request { url: url.to_owned(), source: source.without_url() })?;
     let is_continuation = offset > 0 && response.status() == StatusCode::PARTIAL_CONTENT;
     if !is_continuation && response.status() != StatusCode::OK {
         return Err(BundleSourceError::UnexpectedStatus { url: url.to_owned(), status: response.status() });
@@ -188,7 +193,9 @@ async fn forward_download(
                     continue;
                 }
                 Ok(None) => return Ok(()),
-                Err(source) => BundleSourceError::Interrupted { url: url.to_owned(), source },
+                Err(source) => {
+                    BundleSourceError::Interrupted { url: url.to_owned(), source: source.without_url() }
+                }
             },
             None => match request_from_offset(client, url, received_bytes).await {
                 Ok(new_response) => {

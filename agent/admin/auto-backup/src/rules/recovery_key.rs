@@ -56,6 +56,8 @@ pub enum RecoveryKeyError {
          sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET, rest:https://[USER@]HOST/"
     )]
     UnknownTarget,
+    #[error(transparent)]
+    AmbiguousTarget(#[from] url_credentials::AmbiguousUrlError),
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +84,15 @@ impl RecoveryKey {
         Ok(key)
     }
 
+    /// Refuses a URL of which restic or a mount helper could print a part of the password as the host. Stored keys are not
+    /// checked, because their backups have to stay readable.
+    pub fn check_new_target(&self) -> Result<(), RecoveryKeyError> {
+        match self.repository().split_once(':') {
+            Some(("smb" | "rest" | "s3", _)) => Ok(url_credentials::check_unambiguous(self.repository())?),
+            _ => Ok(()),
+        }
+    }
+
     pub fn parse(text: &str) -> Result<Self, RecoveryKeyError> {
         let key = Self::parse_target(text)?;
         key.require(PASSWORD_VARIABLE)?;
@@ -99,6 +110,9 @@ impl RecoveryKey {
         let mut key = Self::validate_target(variables)?;
         key.require(PASSWORD_VARIABLE)?;
         let unchanged = present.filter(|present| present.repository() == key.repository());
+        if unchanged.is_none() {
+            key.check_new_target()?;
+        }
         if let Some(host_key) = unchanged.and_then(|present| present.get(SSH_HOST_VARIABLE)) {
             key.0.entry(SSH_HOST_VARIABLE.to_owned()).or_insert_with(|| host_key.to_owned());
         }
@@ -182,6 +196,19 @@ mod tests {
             ("# key\nRESTIC_PASSWORD_COMMAND=id", UnknownVariable("RESTIC_PASSWORD_COMMAND".to_owned())),
         ] {
             assert_eq!(RecoveryKey::parse(text).err(), Some(error), "{text}");
+        }
+    }
+
+    #[test]
+    fn new_target_with_an_unescaped_password_is_refused() {
+        for (target, is_valid) in [
+            ("rest:https://me:p@ss#1@nas/", false),
+            ("smb://me:p@ss/1@nas/share", false),
+            ("rest:https://me:p@ss%231@nas/", true),
+        ] {
+            let variables = [(REPOSITORY_VARIABLE, target), (PASSWORD_VARIABLE, "key")];
+            let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            assert_eq!(RecoveryKey::from_variables(variables.into(), None).is_ok(), is_valid, "{target}");
         }
     }
 }

@@ -116,7 +116,7 @@ impl SecretFilter {
             (r"\beyJ[\w-]{8,}\.[\w.-]+".to_owned(), REMOVED),
             // Tokens of `kube-config token`.
             (r"\b[a-z0-9]{1,16}\.[a-z0-9]{26,128}\b".to_owned(), REMOVED),
-            (r"://[^/\s:@]+:[^/\s@]+@".to_owned(), "://(removed)@"),
+            (r"://[^/\s:@]+:[^/\s]+@".to_owned(), "://(removed)@"),
             (r"(?i)\b(bearer|basic) +[\w+/=.~-]{8,}".to_owned(), "$1 (removed)"),
             (format!(r#"{assignment}")[^"\n]+"#), "${1}(removed)"),
             (format!(r"{assignment}')[^'\n]+"), "${1}(removed)"),

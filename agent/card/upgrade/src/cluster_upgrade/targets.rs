@@ -29,11 +29,15 @@ pub enum BundleSelectionError {
     #[error(transparent)]
     Lookup(#[from] ReleaseLookupError),
     #[error(
-        "{location} is for {bundle_board}, but {node} has the board {board}; copy the bundle of each board to \
-         this node, and write {{board}} in place of the board's name"
+        "{} is for {bundle_board}, but {node} has the board {board}; copy the bundle of each board to \
+         this node, and write {{board}} in place of the board's name",
+        url_credentials::hide_credentials(location)
     )]
     WrongBoard { node: String, board: String, location: String, bundle_board: String },
-    #[error("{location} is older than {version}, which {node} runs; --allow-older installs it all the same")]
+    #[error(
+        "{} is older than {version}, which {node} runs; --allow-older installs it all the same",
+        url_credentials::hide_credentials(location)
+    )]
     OlderVersion { node: String, version: String, location: String },
 }
 

@@ -179,7 +179,12 @@ async fn start_node(
     let NodeUpdate { request_id, location, .. } = &update.nodes[node];
     let from = match mode.offer_bundle(location, node, nodes).await {
         Ok(from) => from,
-        Err(error) => return Ok(Some(format!("{node}: cannot offer {location}: {error}"))),
+        Err(error) => {
+            return Ok(Some(format!(
+                "{node}: cannot offer {}: {error}",
+                url_credentials::hide_credentials(location)
+            )));
+        }
     };
     let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
     let upgrade = async move {

@@ -120,6 +120,10 @@ pub(crate) fn is_loopback_host(host: &str) -> bool {
 
 fn mirror_endpoint(url: &str, reference: &Reference, registries: &RegistryConfigs) -> RegistryEndpoint {
     let repository = reference.repository();
+    // Errors and the records of images name the host, so the host must not contain the URL's password.
+    let url_auth = url_credentials::read_credentials(url)
+        .map(|credentials| RegistryAuth { username: credentials.user, password: credentials.password });
+    let url = &*url_credentials::hide_credentials(url);
     let (scheme, rest) = url.split_once("://").map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
     let rest = rest.trim_end_matches('/');
     let (host, repository) = match rest.split_once('/') {
@@ -131,6 +135,7 @@ fn mirror_endpoint(url: &str, reference: &Reference, registries: &RegistryConfig
         mirror_of: Some(reference.registry().to_owned()),
         // If the URL has no scheme, the mirror's own registry configuration decides.
         use_plain_http: scheme.map_or(endpoint.use_plain_http, |scheme| scheme == "http"),
+        auth: url_auth.or(endpoint.auth),
         ..endpoint
     }
 }
@@ -268,5 +273,14 @@ mod tests {
                 (false, "registry-1.docker.io", "library/nginx", true),
             ]
         );
+    }
+
+    #[test]
+    fn password_of_a_mirror_is_no_part_of_its_host() {
+        let reference = parse_image_reference("nginx").unwrap();
+        let endpoint =
+            mirror_endpoint("https://me:p@ss#1%2F@m/cache", &reference, &RegistryConfigs::default());
+        assert_eq!((endpoint.host.as_str(), endpoint.repository.as_str()), ("m", "cache/library/nginx"));
+        assert_eq!(endpoint.auth.unwrap().password, "p@ss#1/");
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn read_recovery_key(path: &Path) -> Result<String> {
 pub(super) async fn describe_target(target: &str) -> Result<RecoveryKey> {
     let mut key = RecoveryKey::default();
     key.set(REPOSITORY_VARIABLE, target);
+    key.check_new_target()?;
     if target.starts_with("/dev/") {
         key.set(DISK_VARIABLE, &identify_disk(Path::new(target)).await?);
         key.set(REPOSITORY_VARIABLE, DIRECTORY_ON_DISK);

@@ -151,7 +151,11 @@ async fn find_newer_bundle(
         println!("This node is up to date.");
         return Ok(None);
     };
-    println!("Version {} is available: {}", update.manifest.version, update.location);
+    println!(
+        "Version {} is available: {}",
+        update.manifest.version,
+        url_credentials::hide_credentials(&update.location)
+    );
     if let Some(note) = update.describe_skipped_version() {
         println!("{note}");
     }
