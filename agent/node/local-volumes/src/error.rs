@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use machine_monitor::RemedyCommand;
 use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 use state_file::StateFileError;
 use state_file::protected_file::ProtectedFileError;
@@ -13,12 +14,14 @@ pub enum LocalVolumeError {
     #[error(
         "{MISSING_DIRECTORY_PREFIX} {0} is missing: mount its disk, undo a deletion with `kube-config volume undelete`, \
          restore a backup with `kube-config volume restore`, or \
-         continue from a copy with `kube-config volume recover`. To start with an empty volume, type `mkdir -p -m 777 {0}` on the node"
+         continue from a copy with `kube-config volume recover`. To start with an empty volume, type `{command}` on the node",
+        command = RemedyCommand::new("mkdir -p -m 777").arg(.0.display())
     )]
     DirectoryMissing(PathBuf),
     #[error(
         "the volume {path} is on the disk at {mount_point}, which is not mounted: mount it. If the volume has moved, \
-         type `rm {record}` on the node"
+         type `{}` on the node",
+        RemedyCommand::new("rm").arg(record.display())
     )]
     DiskNotMounted { path: PathBuf, mount_point: PathBuf, record: PathBuf },
     #[error("a pod on this node still uses the volume {0}")]
@@ -71,7 +74,10 @@ pub enum LocalVolumeError {
     },
     #[error(
         "the record of the volume's history is damaged. To continue with the files as they are, type \
-         `rm -f {directory}/epochs/{name}* {directory}/second-copies/{name}` on the node"
+         `{}*` on the node",
+        RemedyCommand::new("rm -f")
+            .arg(directory.join("second-copies").join(name).display())
+            .arg(directory.join("epochs").join(name).display())
     )]
     RecordDamaged { directory: PathBuf, name: String, source: ProtectedFileError },
     #[error("cannot write the record of the volume's history")]
@@ -102,4 +108,15 @@ pub enum LocalVolumeError {
 
 pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> LocalVolumeError {
     move |source| LocalVolumeError::File { path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_is_quoted_in_the_remedy() {
+        let message = LocalVolumeError::DirectoryMissing("/srv/$(id) a".into()).to_string();
+        assert!(message.contains("`mkdir -p -m 777 '/srv/$(id) a'`"), "{message}");
+    }
 }

@@ -188,8 +188,8 @@ impl BackupService {
             (None, None) => report.add(
                 format!("{claim} has no backup, so its pods wait"),
                 format!(
-                    "To start them with an empty volume, type `mkdir -p -m 777 {}`",
-                    volume.path.display()
+                    "To start them with an empty volume, type `{}`",
+                    machine_monitor::RemedyCommand::new("mkdir -p -m 777").arg(volume.path.display())
                 ),
             ),
         }

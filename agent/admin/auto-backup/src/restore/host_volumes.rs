@@ -52,8 +52,8 @@ fn ensure_directory_is_free(directories: &VolumeDirectories, path: &Path, needs_
     match directories.check_directory(path) {
         Err(LocalVolumeError::DirectoryMissing(_)) if needs_disk => {
             bail!(
-                "{name} was on a separate disk: mount a disk, and type `mkdir -p {}`",
-                shlex::try_quote(&name.to_string())?
+                "{name} was on a separate disk: mount a disk, and type `{}`",
+                machine_monitor::RemedyCommand::new("mkdir -p").arg(&name)
             )
         }
         Ok(()) | Err(LocalVolumeError::DirectoryMissing(_)) => {}

@@ -1,5 +1,7 @@
 //! Tells the owner how to authorize this node's key on an SFTP server.
 
+use machine_monitor::RemedyCommand;
+
 use super::target::SSH_KEY_PATH;
 
 pub(super) fn describe_key_authorization(target: &str) -> String {
@@ -20,7 +22,7 @@ fn format_ssh_arguments(target: &str) -> String {
         }
         None => (target.split(':').nth(1).unwrap_or_default(), String::new()),
     };
-    format!("{port}{}", shlex::try_quote(&account.replace(['[', ']'], "")).unwrap_or_default())
+    format!("{port}{}", RemedyCommand::default().arg(account.replace(['[', ']'], "")))
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
     let window = record.settings.as_ref().map(|settings| &settings.window);
     println!("window: {}", window.map_or_else(|| "off".to_owned(), ToString::to_string));
     if let Some(index) = record.settings.as_ref().and_then(|settings| settings.index.as_ref()) {
-        println!("index: {index}");
+        println!("index: {}", url_credentials::hide_credentials(index));
     }
     if let Some(update) = &record.state.running {
         match &update.current_node {
@@ -106,7 +106,8 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
         .map_or_else(|| result.time.to_zoned(TimeZone::system()), |window| window.local_time(result.time));
     println!("result of {}: {}", time.strftime(TIME_FORMAT), result.message);
     if let Some(version) = result.notices.last() {
-        println!("{}\nTo let the update run: kube-config upgrade --agree {version}", result.detail);
+        let command = machine_monitor::RemedyCommand::new("kube-config upgrade --agree").arg(version);
+        println!("{}\nTo let the update run: {command}", result.detail);
     } else if !result.detail.is_empty() {
         println!("cause: {}", result.detail);
     }
