@@ -23,6 +23,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Each warning is a header, and the HTTP/1 clients of Python and hyper refuse a response with more than 100 headers.
+const MAX_WARNINGS: usize = 64;
+/// Warnings repeat values of the request, which can have megabytes.
+const MAX_WARNING_BYTES: usize = 4096;
+
 /// Maximum duration of all policies and webhooks of one request. It equals upstream's request timeout.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(34);
 /// Maximum size of an audit annotation in bytes, the same as upstream's.
@@ -162,9 +167,14 @@ impl RequestContext {
     pub fn add_warnings(&self, warnings: impl IntoIterator<Item = String>) {
         let mut recorded_warnings = self.warnings.lock();
         // A retried write causes the same warnings again.
-        let new_warnings: Vec<String> =
-            warnings.into_iter().filter(|warning| !recorded_warnings.contains(warning)).collect();
-        recorded_warnings.extend(new_warnings);
+        for warning in warnings {
+            let warning = resources::truncate_str(&warning, MAX_WARNING_BYTES);
+            if recorded_warnings.len() < MAX_WARNINGS
+                && !recorded_warnings.iter().any(|known| known == warning)
+            {
+                recorded_warnings.push(warning.to_owned());
+            }
+        }
     }
 
     pub fn take_warnings(&self) -> Vec<String> {

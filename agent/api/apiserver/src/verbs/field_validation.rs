@@ -8,6 +8,9 @@ use crate::status::{Result, Status};
 
 /// Maximum number of bytes of an invalid patched object that an error message quotes.
 const MAX_QUOTED_BYTES: usize = 4096;
+/// The validation of a built-in kind collects a cause for each invalid item, which takes a hundred times the item's size.
+/// The validation of custom resources stops after 100 causes, and the normalization limits the number of objects.
+const MAX_SCALAR_ITEMS: usize = 20_000;
 
 /// Why an object is refused because of its fields. Clients see this text.
 #[derive(Debug, thiserror::Error)]
@@ -82,9 +85,24 @@ pub(super) fn remove_unknown_fields(
     object: &mut Value,
 ) -> std::result::Result<Vec<String>, FieldError> {
     let findings = kind.normalize(object);
+    // The schemas of large operators have tens of thousands of items in `required` and `enum`.
+    let has_item_limit = kind.custom_version().is_none() && kind.kind != "CustomResourceDefinition";
+    if has_item_limit && count_scalar_items(object) > MAX_SCALAR_ITEMS {
+        return Err(FieldError(format!("its lists have more than {MAX_SCALAR_ITEMS} strings and numbers")));
+    }
     match findings.type_errors.into_iter().next() {
         Some(message) => Err(FieldError(message)),
         None => Ok(findings.unknown_fields.iter().map(|f| format!("unknown field {f:?}")).collect()),
+    }
+}
+
+fn count_scalar_items(value: &Value) -> usize {
+    let count_item =
+        |item: &Value| if item.is_object() || item.is_array() { count_scalar_items(item) } else { 1 };
+    match value {
+        Value::Array(items) => items.iter().map(count_item).sum(),
+        Value::Object(fields) => fields.values().map(count_scalar_items).sum(),
+        _ => 0,
     }
 }
 
