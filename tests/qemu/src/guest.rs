@@ -160,6 +160,21 @@ impl Guest {
         Ok(boot_duration)
     }
 
+    /// Logs in as root at the console's prompt, and waits until the console shows `answer`.
+    pub fn log_in(&mut self, password: &str, answer: &str) -> Result<()> {
+        self.wait_for_console_text("login: ", BOOT_TIMEOUT)?;
+        for (line, expected) in [("root", "Password: "), (password, answer)] {
+            // agetty and login discard the input that arrives while they prepare the terminal.
+            std::thread::sleep(Duration::from_secs(2));
+            let process = self.running_process()?;
+            let start = process.console.text_len();
+            writeln!(process.stdin, "{line}")?;
+            process.stdin.flush()?;
+            process.console.wait_for(start, Duration::from_secs(60), expected, |text| text.find(expected))?;
+        }
+        Ok(())
+    }
+
     /// Waits until the console has shown `text` since power-on.
     pub fn wait_for_console_text(&mut self, text: &str, timeout: Duration) -> Result<()> {
         self.wait_across_tryboot(text, text, timeout)

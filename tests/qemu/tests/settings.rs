@@ -140,7 +140,29 @@ fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
     check_kernel_argument(&mut guest, 88)?;
     assert!(!guest.card.has_boot_file("bramble-hardware.txt"), "there is no problem or trial to report");
     assert_eq!(guest.run_successfully("uname -n; date -d 2026-01-01 +%Z", MINUTE)?.trim(), "node7\nEET");
-    check_edited_card_of_a_member(&mut guest, &key)
+    check_edited_card_of_a_member(&mut guest, &key)?;
+    check_console_password(&mut guest)
+}
+
+/// The console asks for the password from Imager, SSH does not accept passwords, and an editor's backup loses its secret.
+fn check_console_password(guest: &mut Guest) -> Result<()> {
+    guest.shut_down()?;
+    // The hash is from `openssl passwd -5 -salt bramble 'correct horse'`.
+    let user_data =
+        "#cloud-config\nuser: {name: pi, passwd: $5$bramble$i.7XMd49.ptPPPbNfOO1rIv67HfY5AudHZpHes64g59}\n";
+    guest.card.write_boot_file("user-data", user_data.as_bytes())?;
+    guest.card.write_boot_file("bramble.toml.bak", b"cluster_secret = 'correct-horse-battery-staple'\n")?;
+    guest.power_on()?;
+    guest.log_in("wrong horse", "Login incorrect")?;
+    guest.log_in("correct horse", ":~# ")?;
+    guest.wait_for_shell()?;
+    check_system_is_healthy(guest)?;
+    guest
+        .run_successfully("test -s /boot/bramble.toml.bak && ! grep staple /boot/bramble.toml.bak", MINUTE)?;
+    wait_for_network(guest)?;
+    let login = run_ssh(guest, &["-o", "PubkeyAuthentication=no"], "true")?;
+    assert!(String::from_utf8_lossy(&login.stderr).contains("Permission denied (publickey)"), "{login:?}");
+    Ok(())
 }
 
 /// The owner replaces the key and the address in `bramble.toml`. The node keeps its name and its cluster.

@@ -5,8 +5,8 @@
 //! file that Raspberry Pi OS reads directly. Users create `wpa_supplicant.conf` themselves. `user-data` and
 //! `network-config` are for cloud-init; Imager 2 writes them.
 //!
-//! Imager always asks for a user, a password and a keyboard layout. A node has no use for them, and does not
-//! report them.
+//! Imager always asks for a user, a password and a keyboard layout. The password protects the console. A node has no
+//! use for the user's name and the layout, and does not report them.
 
 #[cfg(test)]
 mod cloud_init_tests;
@@ -63,6 +63,7 @@ impl ImagerValues {
             Some(Value::String(key)) => vec![key.clone()],
             _ => Vec::new(),
         };
+        self.user_password = string("user", "password").filter(|password| !password.is_empty());
         self.country = string("wlan", "country");
         self.ssid = string("wlan", "ssid");
         self.password = string("wlan", "password");
@@ -81,6 +82,8 @@ impl ImagerValues {
                 };
                 let words: Vec<&str> = words.iter().skip(1).map(String::as_str).collect();
                 self.read_imager_custom_command(&words);
+            } else if let Some(hash) = parse_password_command(line) {
+                set_if_unset(&mut self.user_password, Some(&hash.as_str()));
             } else if let Some(name) = parse_echo_to_file(line, "/etc/hostname") {
                 set_if_unset(&mut self.hostname, Some(&name.as_str()));
             } else if let Some(zone) = parse_echo_to_file(line, "/etc/timezone") {
@@ -150,6 +153,16 @@ fn decode_hex_text(digits: &str) -> Option<String> {
         u8::from_str_radix(pair, 16).ok()
     });
     String::from_utf8(bytes.collect::<Option<_>>()?).ok()
+}
+
+/// Returns HASH if the line is `/usr/lib/userconf-pi/userconf USER HASH` or `echo USER:HASH | chpasswd -e`.
+fn parse_password_command(line: &str) -> Option<String> {
+    let words = split_shell_words(line)?;
+    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["/usr/lib/userconf-pi/userconf", _, hash] => Some(hash.to_owned()),
+        ["echo", account, "|", "chpasswd", "-e"] => Some(account.split_once(':')?.1.to_owned()),
+        _ => None,
+    }
 }
 
 /// Returns NAME if the line is `echo NAME >FILE`.
@@ -229,7 +242,7 @@ mod tests {
     fn custom_toml_is_read() {
         let psk = "ab".repeat(32);
         let text = format!(
-            "config_version = 1\n[system]\nhostname = \"pi-kitchen\"\n[user]\nname = \"pi\"\npassword = \"x\"\n\
+            "config_version = 1\n[system]\nhostname = \"pi-kitchen\"\n[user]\nname = \"pi\"\npassword = \"$5$x$y\"\n\
              [ssh]\nenabled = true\npassword_authentication = false\nauthorized_keys = [\"{SSH_KEY}\"]\n\
              [wlan]\nssid = 'Bob''s'\n"
         );
@@ -267,6 +280,30 @@ mod tests {
             let wifi =
                 import_file("wpa_supplicant.conf", &text.replace("\"Home\"", ssid_value)).0.wifi.unwrap();
             assert_eq!(wifi.ssid, expected);
+        }
+    }
+
+    #[test]
+    fn password_is_imported_only_as_a_hash() {
+        for (name, text) in [
+            ("firstrun.sh", "   /usr/lib/userconf-pi/userconf 'pi' 'HASH'"),
+            ("firstrun.sh", "   echo \"$FIRSTUSER:\"'HASH' | chpasswd -e"),
+            ("custom.toml", "[user]\npassword = 'HASH'"),
+            ("user-data", "#cloud-config\nuser: {name: pi, passwd: 'HASH'}"),
+            (
+                "user-data",
+                "#cloud-config\nusers: [{name: a, passwd: $6$a$b}, {name: b, groups: sudo, passwd: 'HASH'}]",
+            ),
+        ] {
+            let import = |hash| import_imager_settings(&[(name, text.replace("HASH", hash))], &|_| true);
+            for hash in ["$y$jB5$a.b/$c", "$5$rounds=5000$salt$hash"] {
+                assert_eq!(import(hash).password_hash.as_deref(), Some(hash), "{text}");
+            }
+            for password in ["hunter22", "$5$hunter22", "$5$a$hunter22:0", "$9$a$hunter22"] {
+                let ImagerSettings { password_hash, skipped, .. } = import(password);
+                assert_eq!((password_hash, skipped.len()), (None, 1), "{text}");
+                assert!(!skipped[0].contains("hunter22"));
+            }
         }
     }
 }

@@ -72,7 +72,7 @@ pub struct NodeSettings {
 
 /// Files that first boot generates from the settings, relative to the root directory. An image must not
 /// contain them, because they would be overwritten.
-pub const FIRST_BOOT_FILES: [&str; 7] = [
+pub const FIRST_BOOT_FILES: [&str; 8] = [
     "etc/hostname",
     "etc/hosts",
     "etc/bramble/config.toml",
@@ -80,6 +80,7 @@ pub const FIRST_BOOT_FILES: [&str; 7] = [
     "etc/bramble/wifi.conf",
     "etc/systemd/network/10-bramble.network",
     "etc/bramble/no-console",
+    "etc/bramble/console-password",
 ];
 
 /// The result of parsing a `bramble.toml`.

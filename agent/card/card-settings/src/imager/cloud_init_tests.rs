@@ -102,7 +102,7 @@ fn files_of_imager_are_imported() {
 #[test]
 fn user_and_keyboard_are_not_reported_but_a_missing_key_is() {
     let lines = "keyboard: {model: pc105, layout: fi}\nlocale: fi_FI.UTF-8\n\
-                 user: {name: owner, shell: /bin/bash, lock_passwd: false, passwd: SECRET, sudo: null}";
+                 user: {name: owner, shell: /bin/bash, lock_passwd: false, passwd: $y$jB5$SECRET, sudo: null}";
     assert_eq!(import_user_data(lines).1, "");
     assert!(import_user_data(&format!("{lines}\nssh_pwauth: true")).1.starts_with("SSH with a password"));
 }

@@ -10,7 +10,7 @@ const FILE: &str = "user-data";
 /// A node has one keyboard layout, one language and no package manager. None of these keys restricts access.
 const NEEDLESS_KEYS: [&str; 4] = ["keyboard", "locale", "package_update", "package_upgrade"];
 /// Keys of a user that do not limit what the user may do.
-const HARMLESS_USER_KEYS: [&str; 13] = [
+const HARMLESS_USER_KEYS: [&str; 10] = [
     "gecos",
     "homedir",
     "uid",
@@ -20,9 +20,6 @@ const HARMLESS_USER_KEYS: [&str; 13] = [
     "no_create_home",
     "no_log_init",
     "lock_passwd",
-    "passwd",
-    "hashed_passwd",
-    "plain_text_passwd",
     "system",
 ];
 const ADMINISTRATOR_GROUPS: [&str; 3] = ["sudo", "admin", "wheel"];
@@ -167,6 +164,10 @@ fn read_logins(config: &mut YamlMapping, values: &mut ImagerValues, unused_keys:
             users.push(CloudUser::read(entry, false, unused_keys));
         }
     }
+    // The password of an administrator is preferred, because it opens a shell of root.
+    let owner =
+        users.iter().filter(|user| user.password.is_some()).min_by_key(|user| user.restriction.is_some());
+    values.user_password = values.user_password.take().or(owner.and_then(|user| user.password.clone()));
     let file_restriction = find_access_restriction(config);
     for user in users {
         let restriction = user.restriction.as_ref().or(file_restriction.as_ref());
@@ -200,6 +201,7 @@ fn find_access_restriction(config: &YamlMapping) -> Option<String> {
 struct CloudUser {
     name: Option<String>,
     keys: Vec<String>,
+    password: Option<String>,
     /// Why the user must not become root.
     restriction: Option<String>,
 }
@@ -215,6 +217,9 @@ impl CloudUser {
         user.0.iter_mut().for_each(|(key, _)| *key = key.replace('-', "_"));
         let name = user.take("name").as_text().map(str::to_owned);
         let keys = user.take_texts("ssh_authorized_keys");
+        let passwords = ["hashed_passwd", "passwd", "plain_text_passwd"].map(|key| user.take(key));
+        let password =
+            passwords.iter().filter_map(YamlNode::as_text).find(|text| !text.is_empty()).map(str::to_owned);
         if user.take("ssh_import_id") != YamlNode::Null {
             unused_keys.push("ssh_import_id".to_owned());
         }
@@ -246,7 +251,7 @@ impl CloudUser {
             Some(key) => Some(format!("the user has the setting {key}")),
             None => (!is_administrator).then(|| "the user is not an administrator".to_owned()),
         };
-        Self { name, keys, restriction }
+        Self { name, keys, password, restriction }
     }
 }
 

@@ -13,6 +13,9 @@ pub struct ImagerSettings {
     pub settings: String,
     /// Settings that cannot be used, each with the reason.
     pub skipped: Vec<String>,
+    /// The user's password in the format of crypt(3). Only `/etc/shadow` stores it.
+    #[serde(skip)]
+    pub password_hash: Option<String>,
 }
 
 /// The values as the files have them, before validation.
@@ -21,6 +24,7 @@ pub struct ImagerValues {
     pub hostname: Option<String>,
     pub ssh_keys: Vec<String>,
     pub ssh_password_login: bool,
+    pub user_password: Option<String>,
     pub country: Option<String>,
     pub ssid: Option<String>,
     pub password: Option<String>,
@@ -45,6 +49,16 @@ fn quote(text: &str) -> String {
     Value::String(text.to_owned()).to_string()
 }
 
+/// Accepts yescrypt, SHA-256, SHA-512 and bcrypt. With any other text in `/etc/shadow`, no password might log in.
+fn is_password_hash(text: &str) -> bool {
+    let is_field = |field: &&str| {
+        !field.is_empty() && field.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./=".contains(&byte))
+    };
+    let fields: Vec<&str> = text.split('$').collect();
+    matches!(fields[..], ["", "y" | "5" | "6" | "2a" | "2b" | "2y", _, _, ..])
+        && fields[1..].iter().all(is_field)
+}
+
 fn quote_list(texts: &[String]) -> String {
     Value::from(texts.to_vec()).to_string()
 }
@@ -66,8 +80,16 @@ impl ImagerValues {
     }
 
     pub fn into_imager_settings(mut self, is_time_zone: &dyn Fn(&str) -> bool) -> ImagerSettings {
-        let mut result =
-            ImagerSettings { settings: String::new(), skipped: std::mem::take(&mut self.errors) };
+        let mut result = ImagerSettings {
+            settings: String::new(),
+            skipped: std::mem::take(&mut self.errors),
+            password_hash: None,
+        };
+        result.password_hash = self.user_password.clone().filter(|password| is_password_hash(password));
+        if self.user_password.is_some() && result.password_hash.is_none() {
+            let note = "the user's password: it does not protect the screen, because it is not a hash from `openssl passwd -6`";
+            result.skipped.push(note.to_owned());
+        }
         if let Some(name) = &self.hostname {
             // Hostnames are case-insensitive, and `bramble.toml` accepts only lower case.
             let line = format!("hostname = {}\n", quote(&name.to_ascii_lowercase()));

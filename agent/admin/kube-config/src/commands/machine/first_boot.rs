@@ -9,7 +9,7 @@
 //!
 //! The order of the writes makes a power cut harmless: configuration files, pending setup, marker, card.
 //! Without the marker, the next boot repeats everything. With it, the next boot removes secrets that are
-//! still on the card.
+//! still on the card. Secrets also leave a file that is not applied ([`card_secrets`]).
 //!
 //! The role needs the agent, so a second systemd unit runs `first-boot --finish` later. It loads the
 //! container images of the card and enables the role, and retries until that works. An update brings its own
@@ -20,6 +20,8 @@
 
 mod access;
 mod apply;
+mod card_secrets;
+mod console_password;
 mod edits;
 mod imager;
 mod node_data;
@@ -108,8 +110,11 @@ fn check_settings_file(file: &Path, boot: &Path, root: &Path) -> Result<()> {
     let text = card_settings::decode_settings_file(bytes).with_context(name)?;
     // The node has moved the secrets out of its own file. A file for another card has to contain its secrets.
     let is_own_file = file.canonicalize().is_ok_and(|file| file == boot.join(SETTINGS_FILE));
-    let secrets = read_state_file(&root.join(STATE_DIRECTORY).join(SECRETS_FILE)).filter(|_| is_own_file);
-    let mut parsed_settings = parse_settings_with_secrets(&text, root, &secrets.unwrap_or_default());
+    let secrets = read_state_file(&root.join(STATE_DIRECTORY).join(SECRETS_FILE));
+    let mut parsed_settings = match is_own_file {
+        true => card_secrets::parse_with_stored_secrets(&text, root, &secrets.unwrap_or_default()),
+        false => parse_settings(&text, root),
+    };
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     if parsed_settings.problems.is_empty() {
         println!("{}: no mistakes found", file.display());
@@ -166,10 +171,18 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let secrets_path = state_directory.join(SECRETS_FILE);
     // If the stored secrets are lost, the file has to have its secrets again. Missing ones are reported.
     let known_secrets: BTreeMap<String, String> = read_state_file(&secrets_path).unwrap_or_default();
+    // These two steps do not depend on `bramble.toml`, and their failure must not leave the node without its network.
+    let password_hash = imager::import_from_card(boot, root).and_then(|import| import.password_hash);
+    if let Err(error) = console_password::apply_console_password(root, password_hash.as_deref()) {
+        eprintln!("warning: cannot set the password of the console: {error:#}");
+    }
+    if let Err(error) = card_secrets::clean_editor_backups(boot, root, &known_secrets) {
+        eprintln!("warning: cannot remove the secrets from the backups of {SETTINGS_FILE}: {error:#}");
+    }
     let text = read_settings_file(boot)
-        .map_err(|error| report_problem(boot, &format!("{:#}", anyhow::Error::from(error))))?
+        .map_err(|error| card_secrets::report_unreadable_file(boot, root, &sys::format_error_chain(&error)))?
         .unwrap_or_default();
-    let mut parsed_settings = parse_settings_with_secrets(&text, root, &known_secrets);
+    let mut parsed_settings = card_secrets::parse_with_stored_secrets(&text, root, &known_secrets);
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     if let Some(applied_text) = applied_text.as_deref().filter(|_| !reapply) {
         let file = edits::EditedFile {
@@ -185,10 +198,10 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
         }
     }
     if !parsed_settings.problems.is_empty() {
-        return Err(report_problem(boot, &format_problems(SETTINGS_FILE, &parsed_settings)));
+        return Err(card_secrets::report_mistakes(boot, root, &text, &parsed_settings));
     }
     let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
-    let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
+    let new_import = imager::import_from_card(boot, root);
     let CombinedSettings { card, imported: imported_settings, defaults } =
         CombinedSettings::load(parsed_settings.settings, new_import, root)
             .map_err(|error| report_problem(boot, &format!("{error:#}")))?;
@@ -207,7 +220,8 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     replace_file(&secrets_path, &serde_json::to_vec(&parsed_settings.secret_values)?, 0o600)?;
     replace_file(&marker, blank_text.as_bytes(), 0o600)?;
     remove_file(&state_directory.join(UNAPPLIED_SECRETS_FILE))?;
-    imager::remove_imager_files(boot)?;
+    remove_file(&state_directory.join(card_secrets::PENDING_SECRETS_FILE))?;
+    imager::remove_imager_files(boot, root)?;
     blank_secrets_and_report(
         boot,
         &text,
@@ -278,7 +292,7 @@ pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<Hardware
 
 /// Removes the secrets from the card's file, and writes `message` to the card or deletes the earlier message.
 fn blank_secrets_and_report(boot: &Path, text: &str, blank_text: &str, message: Option<&str>) -> Result<()> {
-    apply::overwrite_settings_file(boot, text, blank_text)?;
+    apply::overwrite_boot_file(boot, SETTINGS_FILE, text, blank_text)?;
     apply::write_errors_file(boot, message)
 }
 

@@ -97,22 +97,35 @@ pub fn read_boot_text_file(boot: &Path, name: &'static str) -> Result<Option<Str
         .map_err(|source| SettingsFileError::InvalidEncoding { name, source })
 }
 
-/// Overwrites the settings file in place. The new text has to have the same length, so that all blocks with
+/// Overwrites a settings file in place. The new text has to have the same length, so that all blocks with
 /// the old text are overwritten.
-pub fn overwrite_settings_file(boot: &Path, old_text: &str, new_text: &str) -> Result<()> {
+pub fn overwrite_boot_file(boot: &Path, name: &str, old_text: &str, new_text: &str) -> Result<()> {
     if old_text == new_text {
         return Ok(());
     }
     if old_text.len() != new_text.len() {
-        bail!("cannot remove the secrets from {SETTINGS_FILE}, because its length would change");
+        bail!("cannot remove the secrets from {name}, because its length would change");
     }
-    let path = boot.join(SETTINGS_FILE);
+    let path = boot.join(name);
     with_writable_boot(boot, || {
         let file = OpenOptions::new().write(true).open(&path)?;
         file.write_all_at(new_text.as_bytes(), 0)?;
         file.sync_all()
     })
     .with_context(|| format!("removing the secrets from {}", path.display()))
+}
+
+/// Removes a file if it exists. It is overwritten first, because otherwise its passwords would stay in free blocks.
+pub fn erase_boot_file(boot: &Path, name: &str) -> Result<()> {
+    let path = boot.join(name);
+    let Ok(metadata) = fs::metadata(&path) else { return Ok(()) };
+    with_writable_boot(boot, || {
+        let mut file = OpenOptions::new().write(true).open(&path)?;
+        io::copy(&mut io::repeat(b' ').take(metadata.len()), &mut file)?;
+        file.sync_all()?;
+        fs::remove_file(&path)
+    })
+    .with_context(|| format!("removing {}", path.display()))
 }
 
 /// Writes `text` to the errors file on the card, or removes that file if there is no text.

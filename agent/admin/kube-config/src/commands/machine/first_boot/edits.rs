@@ -11,13 +11,13 @@ use card_settings::{ImagerSettings, NodeSettings, ParsedSettings, blank_secrets}
 
 use super::access::{self, ACCESS_KEYS};
 use super::apply::apply_file;
+use super::card_secrets::{PENDING_SECRETS_FILE, read_pending_secrets, report_mistakes};
 use super::plan::plan_wifi_file;
 use super::{
     APPLIED_SETTINGS_FILE, CombinedSettings, PENDING_SETUP_FILE, SECRETS_FILE, SETTINGS_FILE,
-    UNAPPLIED_SECRETS_FILE, apply, format_problems, imager, is_time_zone, node_data, parse_settings,
-    read_state_file, report_problem,
+    UNAPPLIED_SECRETS_FILE, apply, imager, node_data, parse_settings, read_state_file, report_problem,
 };
-use crate::host::files::{STATE_DIRECTORY, replace_file};
+use crate::host::files::{STATE_DIRECTORY, remove_file, replace_file};
 
 const WIFI_PASSWORD_FIELD: &str = "wifi.password";
 const AGAIN_COMMAND: &str = "type kube-config first-boot --again, and reboot";
@@ -43,7 +43,7 @@ pub struct EditedFile<'a> {
 impl EditedFile<'_> {
     pub fn apply(&self) -> Result<EditOutcome> {
         let (boot, state_directory) = (self.boot, self.root.join(STATE_DIRECTORY));
-        let imager_file = imager::find_imager_file(boot);
+        let imager_file = imager::find_imager_file(boot, self.root);
         // The boot partition may not be mounted, or the card was removed while an editor saved the file.
         if self.text.trim().is_empty() {
             let Some(name) = imager_file else { return Ok(EditOutcome::Handled) };
@@ -55,7 +55,7 @@ impl EditedFile<'_> {
         }
         // `kube-config hardware` reports the mistakes in its table.
         if self.parsed.problems.iter().any(|problem| top_level_key(&problem.field) != "hardware") {
-            return Err(report_problem(boot, &format_problems(SETTINGS_FILE, self.parsed)));
+            return Err(report_mistakes(boot, self.root, self.text, self.parsed));
         }
         let blank_text = blank_secrets(self.text, &self.parsed.secret_spans);
         let unapplied_path = state_directory.join(UNAPPLIED_SECRETS_FILE);
@@ -84,8 +84,9 @@ impl EditedFile<'_> {
         if !report.is_empty() || !state_directory.join(PENDING_SETUP_FILE).exists() {
             apply::write_errors_file(boot, Some(report.as_str()).filter(|report| !report.is_empty()))?;
         }
-        imager::remove_imager_files(boot)?;
-        apply::overwrite_settings_file(boot, self.text, &blank_text)?;
+        remove_file(&state_directory.join(PENDING_SECRETS_FILE))?;
+        imager::remove_imager_files(boot, self.root)?;
+        apply::overwrite_boot_file(boot, SETTINGS_FILE, self.text, &blank_text)?;
         Ok(EditOutcome::Handled)
     }
 
@@ -102,14 +103,17 @@ impl EditedFile<'_> {
     /// Imports Imager's files and applies the access settings. Returns the report about what was not applied.
     fn apply_access_settings(&self) -> Result<String> {
         let (boot, root, state_directory) = (self.boot, self.root, self.root.join(STATE_DIRECTORY));
-        let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
+        let new_import = imager::import_from_card(boot, root);
         let to_settings = |imported: &ImagerSettings| parse_settings(&imported.settings, root).settings;
         let new_settings = new_import.as_ref().map(to_settings);
         let CombinedSettings { card, mut imported, defaults } =
             CombinedSettings::load(self.parsed.settings.clone(), new_import, root)
                 .map_err(|error| report_problem(boot, &format!("{error:#}")))?;
-        let has_typed_password =
-            parse_settings(self.text, root).secret_values.contains_key(WIFI_PASSWORD_FIELD);
+        let mut typed_secrets = read_pending_secrets(root);
+        typed_secrets.extend(parse_settings(self.text, root).secret_values);
+        let has_typed_password = typed_secrets
+            .get(WIFI_PASSWORD_FIELD)
+            .is_some_and(|typed| self.parsed.secret_values.get(WIFI_PASSWORD_FIELD) == Some(typed));
         let has_imported_wifi =
             new_settings.as_ref().is_some_and(|new| new.wifi.is_some() && new.wifi == card.wifi);
         // Every version removes the password from the card at boot, so a file that has one was just edited.

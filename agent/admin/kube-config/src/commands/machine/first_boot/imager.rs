@@ -1,31 +1,38 @@
 //! Imports the settings that Raspberry Pi Imager wrote onto the card. They are stored with the node's state.
 //! Imager's files are removed from the card, because they contain the Wi-Fi password.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use card_settings::{IMAGER_FILES, ImagerSettings, NodeSettings, import_imager_settings};
 
-use super::apply;
-use crate::host::boot_partition::with_writable_boot;
-use crate::host::files::replace_file;
+use super::{apply, is_time_zone};
+use crate::host::files::{STATE_DIRECTORY, remove_file, replace_file};
 
 const IMPORTED_SETTINGS_FILE: &str = "imager.json";
 const REPORT_HEADER: &str = "The settings of Raspberry Pi Imager or cloud-init were used, except:";
 
-/// Returns the name of a file on the card that waits to be imported.
-pub fn find_imager_file(boot: &Path) -> Option<&'static str> {
-    IMAGER_FILES.into_iter().find(|name| boot.join(name).exists())
+/// The directory for the files of [`move_imager_files`].
+fn pending_directory(root: &Path) -> PathBuf {
+    root.join(STATE_DIRECTORY).join("pending-imager-files")
+}
+
+/// Returns the name of a file that waits to be imported.
+pub fn find_imager_file(boot: &Path, root: &Path) -> Option<&'static str> {
+    IMAGER_FILES
+        .into_iter()
+        .find(|name| boot.join(name).exists() || pending_directory(root).join(name).exists())
 }
 
 /// Reads the files that Imager left on the card. Returns `None` if there are none.
-pub fn import_from_card(boot: &Path, is_time_zone: &dyn Fn(&str) -> bool) -> Option<ImagerSettings> {
+pub fn import_from_card(boot: &Path, root: &Path) -> Option<ImagerSettings> {
     let mut errors = Vec::new();
     let mut files = Vec::new();
     for name in IMAGER_FILES {
-        match apply::read_boot_text_file(boot, name) {
+        let directory = if boot.join(name).exists() { boot.to_owned() } else { pending_directory(root) };
+        match apply::read_boot_text_file(&directory, name) {
             Ok(Some(text)) => files.push((name, text)),
             Ok(None) => {}
             Err(error) => errors.push(format!("{:#}", anyhow::Error::from(error))),
@@ -34,7 +41,7 @@ pub fn import_from_card(boot: &Path, is_time_zone: &dyn Fn(&str) -> bool) -> Opt
     if files.is_empty() && errors.is_empty() {
         return None;
     }
-    let mut imager_settings = import_imager_settings(&files, is_time_zone);
+    let mut imager_settings = import_imager_settings(&files, &|zone| is_time_zone(root, zone));
     imager_settings.skipped.append(&mut errors);
     Some(imager_settings)
 }
@@ -53,24 +60,23 @@ pub fn save_imported_settings(state: &Path, imager_settings: &ImagerSettings) ->
     replace_file(&state.join(IMPORTED_SETTINGS_FILE), &serde_json::to_vec(imager_settings)?, 0o600)
 }
 
-/// Removes Imager's files from the card. They are overwritten first, because otherwise the passwords would
-/// stay in free blocks.
-pub fn remove_imager_files(boot: &Path) -> Result<()> {
-    for path in IMAGER_FILES.map(|name| boot.join(name)) {
-        let length = match fs::metadata(&path) {
-            Ok(metadata) => metadata.len(),
-            Err(_) => continue,
-        };
-        with_writable_boot(boot, || {
-            let mut file = OpenOptions::new().write(true).open(&path)?;
-            io::copy(&mut io::repeat(b' ').take(length), &mut file)?;
-            file.flush()?;
-            file.sync_all()?;
-            fs::remove_file(&path)
-        })
-        .with_context(|| format!("removing {}", path.display()))?;
+/// Moves Imager's files from the card to the node, where they wait until `bramble.toml` is correct.
+pub fn move_imager_files(boot: &Path, root: &Path) -> Result<()> {
+    for name in IMAGER_FILES {
+        if let Some(bytes) = sys::ignore_missing(fs::read(boot.join(name))).context(name)? {
+            replace_file(&pending_directory(root).join(name), &bytes, 0o600)?;
+            apply::erase_boot_file(boot, name)?;
+        }
     }
     Ok(())
+}
+
+/// Removes Imager's files from the node and from the card.
+pub fn remove_imager_files(boot: &Path, root: &Path) -> Result<()> {
+    IMAGER_FILES.into_iter().try_for_each(|name| {
+        remove_file(&pending_directory(root).join(name))?;
+        apply::erase_boot_file(boot, name)
+    })
 }
 
 /// Returns the imported settings without those that do not fit the board or `bramble.toml`, and adds these to

@@ -1,4 +1,5 @@
 mod edited_card;
+mod secrets;
 
 use std::fs;
 use std::path::Path;

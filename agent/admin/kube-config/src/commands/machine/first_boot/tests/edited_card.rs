@@ -34,13 +34,13 @@ fn member_card(text: &str) -> FirstBootTestCard {
 }
 
 impl FirstBootTestCard {
-    fn join_cluster(&self) {
+    pub(super) fn join_cluster(&self) {
         self.run_first_boot().unwrap();
         replace_file(&self.root_path().join(NODE_STATE_FILE), b"{}", 0o600).unwrap();
         self.remove(SETUP_FILE);
     }
 
-    fn write(&self, path: &str, text: &str) {
+    pub(super) fn write(&self, path: &str, text: &str) {
         replace_file(&self.0.path().join(path), text.as_bytes(), 0o600).unwrap();
     }
 
@@ -57,7 +57,7 @@ impl FirstBootTestCard {
         self.read_text(KEYS_FILE).lines().filter_map(|line| line.chars().last()).collect()
     }
 
-    fn assert_boot_writes_nothing(&self) {
+    pub(super) fn assert_boot_writes_nothing(&self) {
         fn list_files(directory: &Path, files: &mut BTreeMap<PathBuf, (u64, i64, i64)>) {
             for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
                 let metadata = entry.metadata().unwrap();

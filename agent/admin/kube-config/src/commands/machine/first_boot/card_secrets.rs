@@ -1,0 +1,127 @@
+//! Removes secrets from the boot partition when their file is not applied: from a `bramble.toml` with mistakes, and
+//! from the backup files of editors. The node stores each secret before it changes the card.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+use card_settings::{ParsedSettings, blank_secrets, decode_settings_file};
+
+use super::{
+    SETTINGS_FILE, apply, format_problems, imager, parse_settings, parse_settings_with_secrets,
+    read_state_file, report_problem,
+};
+use crate::host::files::{STATE_DIRECTORY, replace_file};
+
+/// The secrets from a file with mistakes, until the corrected file is applied.
+pub const PENDING_SECRETS_FILE: &str = "pending-secrets.json";
+const EDITOR_BACKUPS_DIRECTORY: &str = "editor-backups";
+const BACKUP_EXTENSIONS: [&str; 9] =
+    ["bak", "backup", "old", "orig", "save", "tmp", "swp", "swo", "kate-swp"];
+
+type SecretsByField = BTreeMap<String, String>;
+
+pub fn read_pending_secrets(root: &Path) -> SecretsByField {
+    read_state_file(&root.join(STATE_DIRECTORY).join(PENDING_SECRETS_FILE)).unwrap_or_default()
+}
+
+/// Parses the node's own file. An empty secret gets its pending value, or else the value that was applied last.
+pub fn parse_with_stored_secrets(
+    text: &str,
+    root: &Path,
+    applied_secrets: &SecretsByField,
+) -> ParsedSettings {
+    let mut secrets = applied_secrets.clone();
+    secrets.extend(read_pending_secrets(root));
+    let parsed = parse_settings_with_secrets(text, root, &secrets);
+    if parsed.problems.is_empty() {
+        return parsed;
+    }
+    // If a pending secret is the only mistake, it must not block an owner who has returned to the earlier file.
+    Some(parse_settings_with_secrets(text, root, applied_secrets))
+        .filter(|earlier| earlier.problems.is_empty())
+        .unwrap_or(parsed)
+}
+
+/// Moves the secrets from the card to the node, writes the mistakes to the card, and returns them as an error.
+pub fn report_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> anyhow::Error {
+    let problems = format_problems(SETTINGS_FILE, parsed);
+    // A problem without a field is a syntax error, after which the position of a secret is unknown.
+    if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
+        return report_unreadable_file(boot, root, &problems);
+    }
+    let note = match move_secrets(boot, root, text) {
+        Ok(()) => {
+            "The node has removed the passwords and secrets from the file, and keeps them for the corrected \
+                   file. A secret with a misspelt key or without quotes is still in the file."
+                .to_owned()
+        }
+        Err(error) => format!("The card still holds passwords and secrets: {error:#}"),
+    };
+    report_problem(boot, &format!("{problems}\n{note}"))
+}
+
+/// Like [`report_mistakes`], for a file that cannot be parsed.
+pub fn report_unreadable_file(boot: &Path, root: &Path, problem: &str) -> anyhow::Error {
+    if let Err(error) = imager::move_imager_files(boot, root) {
+        eprintln!("warning: {error:#}");
+    }
+    report_problem(
+        boot,
+        &format!("{problem}\nThe file is untouched, so it still holds its passwords and secrets."),
+    )
+}
+
+fn move_secrets(boot: &Path, root: &Path, text: &str) -> Result<()> {
+    let typed = parse_settings(text, root);
+    if !typed.secret_values.is_empty() {
+        let mut secrets = read_pending_secrets(root);
+        secrets.extend(typed.secret_values);
+        let path = root.join(STATE_DIRECTORY).join(PENDING_SECRETS_FILE);
+        replace_file(&path, &serde_json::to_vec(&secrets)?, 0o600)?;
+        apply::overwrite_boot_file(boot, SETTINGS_FILE, text, &blank_secrets(text, &typed.secret_spans))?;
+    }
+    imager::move_imager_files(boot, root)
+}
+
+/// Blanks the secrets in each backup of the settings file. A backup with mistakes or in an editor's own format can have
+/// secrets anywhere, so it is erased. The state directory gets the original files.
+pub fn clean_editor_backups(boot: &Path, root: &Path, applied_secrets: &SecretsByField) -> Result<()> {
+    for entry in fs::read_dir(boot)? {
+        let (name, path) = entry.map(|entry| (entry.file_name(), entry.path()))?;
+        let Some(name) = name.to_str().filter(|name| is_editor_backup(name) && path.is_file()) else {
+            continue;
+        };
+        let bytes = fs::read(&path)?;
+        // A backup that an earlier boot has blanked is only valid with the secrets of its original.
+        let original_path = root.join(STATE_DIRECTORY).join(EDITOR_BACKUPS_DIRECTORY).join(name);
+        let original = fs::read(&original_path).ok().and_then(|bytes| decode_settings_file(bytes).ok());
+        let mut secrets = applied_secrets.clone();
+        secrets.extend(parse_settings(&original.unwrap_or_default(), root).secret_values);
+        let texts = decode_settings_file(bytes.clone()).ok().and_then(|text| {
+            let parsed = parse_with_stored_secrets(&text, root, &secrets);
+            parsed.problems.is_empty().then(|| (blank_secrets(&text, &parsed.secret_spans), text))
+        });
+        if texts.as_ref().is_some_and(|(blank_text, text)| blank_text == text) {
+            continue;
+        }
+        replace_file(&original_path, &bytes, 0o600)?;
+        match texts {
+            Some((blank_text, text)) => apply::overwrite_boot_file(boot, name, &text, &blank_text)?,
+            None => apply::erase_boot_file(boot, name)?,
+        }
+        println!(
+            "Removed the secrets of {name}. The original is in /{STATE_DIRECTORY}/{EDITOR_BACKUPS_DIRECTORY}."
+        );
+    }
+    Ok(())
+}
+
+/// Recognizes names such as `bramble.toml~`, `#bramble.toml#`, `.bramble.toml.swp` and `bramble.toml.save.1`.
+fn is_editor_backup(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let name = name.trim_start_matches(['.', '#']);
+    let Some(suffix) = name.strip_prefix(SETTINGS_FILE) else { return name == "bramble.bak" };
+    suffix.ends_with(['~', '#']) || suffix.split('.').any(|extension| BACKUP_EXTENSIONS.contains(&extension))
+}
