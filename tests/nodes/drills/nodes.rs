@@ -125,23 +125,20 @@ fn removed_node_returns(drill: &mut DrillRun<'_>) {
     cluster.wait_for_three_voters(1);
 }
 
-/// With WireGuard in the kernel, the encryption ends because the only node with the setting leaves.
+/// With WireGuard in the kernel, another program has its port.
 fn encryption_fails(drill: &mut DrillRun<'_>) {
     const FILE: &str = "/etc/bramble/config.toml";
-    const SHOW_LINK: &str = "ip link show bramble.wg";
-    let enable = format!("sed -i '1i encrypt_pod_traffic = true' {FILE}");
     drill.deploy(Application::default().on_node(2));
-    drill.run_on(2, &enable);
+    let settings = r#"{"spec": {"podNetwork": {"encryption": false}}}"#;
+    drill.run_on(1, &format!("kubectl patch clustersettings cluster --type merge -p '{settings}'"));
+    drill.cluster.wait_for_success(2, "! ip link show bramble.wg");
+    drill.run_on(
+        2,
+        "! ip link add other type wireguard || { wg set other listen-port 8474; ip link set other up; }",
+    );
+    drill.run_on(2, &format!("sed -i '1i encrypt_pod_traffic = true' {FILE}"));
     drill.node_actions(2, "--restart-agent");
-    if drill.cluster.try_run(1, "unshare --net ip link add test type wireguard").code == 0 {
-        drill.cluster.wait_for_success(1, SHOW_LINK);
-        drill.cluster.wait_for_healthy_agent(2);
-        drill.run_on(2, "kube-config disable-node --yes");
-        drill.probe(|cluster| cluster.try_run(1, SHOW_LINK).code == 0);
-        drill.can_correct_file(FILE, &enable);
-    } else {
-        drill.can_correct_file(FILE, &format!("sed -i /encrypt_pod_traffic/d {FILE}"));
-    }
+    drill.can_correct_file(FILE, &format!("sed -i /encrypt_pod_traffic/d {FILE}"));
     drill.repair_risk();
 }
 

@@ -58,6 +58,7 @@ fn pods_of_nodes_on_a_vpn_reach_each_other() {
         .expect_failure(1, &format!("{add_address} && kube-config enable-master --address 198.51.100.9"));
     assert!(error.contains("is a floating address"), "{error}");
     cluster.run(1, "kube-config enable-master --address 100.64.0.1");
+    set_encryption(cluster, false);
     cluster.run(2, "kube-config enable-worker 100.64.0.1");
     for node in [1, 2] {
         apply_manifest(cluster, &WebWorkload::pod(&format!("web-{node}"), node).manifest());
@@ -91,13 +92,34 @@ fn check_pod_paths(cluster: &TestCluster) {
     cluster.run(1, "nft delete table ip narrow");
 }
 
-/// The setting of node 1 applies to both nodes. `tests/qemu` runs this on a kernel that has WireGuard.
+fn set_encryption(cluster: &TestCluster, is_enabled: bool) {
+    let patch = serde_json::json!({"spec": {"podNetwork": {"encryption": is_enabled}}});
+    cluster.wait_for_success(1, &format!("kubectl patch clustersettings cluster --type merge -p '{patch}'"));
+}
+
+/// Encryption is the default, and the file of node 1 requires it for both nodes. `tests/qemu` runs this on a kernel that
+/// has WireGuard.
 fn check_encryption(cluster: &TestCluster) {
     let edit_config = |command: &str| {
         cluster.run(1, &format!("sed -i '{command}' /etc/bramble/config.toml"));
         cluster.run_node_actions(1, "--restart-agent");
     };
     let has_wireguard = cluster.try_run(1, "unshare --net ip link add test type wireguard").code == 0;
+    let wait_for_advice =
+        |text: &str| cluster.wait_for_success(1, &format!("kube-config info | grep '{text}'"));
+    let chain = "chain input { type filter hook input priority filter; udp dport 8474 drop; }";
+    cluster.run(2, &format!("nft 'add table ip closed {{ {chain}; }}'"));
+    set_encryption(cluster, true);
+    wait_for_advice("packets between pods are not encrypted");
+    assert_pods_reach_each_other(cluster);
+    cluster.run(2, "nft delete table ip closed");
+    if has_wireguard {
+        wait_for_path_result(cluster, 2, "exchange encrypted packets of 1220 bytes");
+        cluster.wait_for_stdout(1, "kubectl exec web-1 -- cat /sys/class/net/eth0/mtu", "1220");
+        assert_pods_reach_each_other(cluster);
+    }
+    set_encryption(cluster, false);
+    wait_for_path_result(cluster, 2, "exchange packets of 1230 bytes");
     edit_config("1i encrypt_pod_traffic = true");
     if has_wireguard {
         wait_for_path_result(cluster, 2, "exchange encrypted packets of 1220 bytes");

@@ -56,6 +56,7 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
     check_needs_of_home_applications(master)?;
     let first_line = wait_for_line_of_this_boot(worker)?;
+    check_encryption([master, worker])?;
 
     worker.start_shutdown()?;
     master.start_shutdown()?;
@@ -67,6 +68,18 @@ fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()>
     // The log comes through the master's API from the worker's kubelet, so the cluster has formed again.
     let log = master.wait_for_output("kubectl logs writer", &second_line, WAIT_TIMEOUT)?;
     assert!(log.contains(&first_line), "the volume has lost {first_line:?}: {log}");
+    check_encryption([master, worker])
+}
+
+/// Each card reaches the kubelet of the other at the gateway of its pods, and does so through WireGuard.
+fn check_encryption(cards: [&mut Guest; 2]) -> Result<()> {
+    for (card, other_gateway) in cards.into_iter().zip(["10.1.1.1", "10.1.0.1"]) {
+        card.wait_for_output(&format!("ip route get {other_gateway}"), "dev bramble.wg", WAIT_TIMEOUT)?;
+        card.wait_for_success(
+            &format!("timeout 5 bash -c ': </dev/tcp/{other_gateway}/10250'"),
+            WAIT_TIMEOUT,
+        )?;
+    }
     Ok(())
 }
 
