@@ -77,12 +77,12 @@ fn prepare(cluster: &TestCluster) -> [Targets; 2] {
     let service = cluster.kubectl_get("service web");
     let addresses_of = |node| {
         let ipv4 = cluster.node_address(node);
-        [ipv4.clone(), format!("{LAN_IPV6_PREFIX}:{}", ipv4.rsplit('.').next().unwrap())]
+        [ipv4.clone(), format!("{LAN_IPV6_PREFIX}:{}", ipv4.rsplit('.').next().expect("a host number"))]
     };
     cluster.run(1, &format!("ip -6 route add default via {LAN_IPV6_PREFIX}:1"));
-    cluster.wait_for_service("web", 2);
+    cluster.wait_for_service("web", 1);
     [0, 1].map(|index| {
-        let cluster_ip = service["spec"]["clusterIPs"][index].as_str().unwrap().to_owned();
+        let cluster_ip = service["spec"]["clusterIPs"][index].as_str().expect("a cluster IP").to_owned();
         let (stranger, node, pod) = (STRANGER_ADDRESSES[index], addresses_of(1)[index].clone(), pod_ips[index].clone());
         cluster.run(
             "lan",

@@ -70,8 +70,8 @@ impl HomeNetworkTask {
                 IpAddr::V4(address) => address.is_link_local(),
                 IpAddr::V6(address) => address.is_unicast_link_local(),
             };
-            !(is_link_local || own.is_floating || own.address.is_loopback())
-                && !self.cluster_ranges.iter().any(|range| range.contains(&own.address))
+            let is_in_cluster = self.cluster_ranges.iter().any(|range| range.contains(&own.address));
+            !(is_link_local || is_in_cluster || own.is_floating || own.address.is_loopback())
         };
         let networks = addresses.iter().filter(is_of_lan);
         networks

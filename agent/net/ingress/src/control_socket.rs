@@ -265,6 +265,7 @@ mod tests {
         assert_eq!(process.description, "version 1");
         drop((stream, server, old_server));
         process.wait_until_finished().await;
-        assert!(stop_ingress_proxy(&path).await.is_err());
+        stop_ingress_proxy(&path).await.unwrap();
+        assert!(!path.exists());
     }
 }

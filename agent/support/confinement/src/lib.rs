@@ -86,7 +86,7 @@ fn can_mark_packets() -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+mod as_root {
     use std::fs::{self, Permissions};
     use std::net::TcpListener;
     use std::os::unix::fs::PermissionsExt;
@@ -98,9 +98,6 @@ mod tests {
 
     #[test]
     fn confined_thread_serves_clients_but_reads_no_keys_and_starts_no_programs() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
         let key = directory.path().join("storage-keys.json");

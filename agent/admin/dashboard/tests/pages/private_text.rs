@@ -64,7 +64,7 @@ async fn messages_need_a_sign_in() {
         assert!(!page.contains("SECRET"), "{path}: {page}");
     }
     for path in ["/", "/pods/default/probe", "/nodes/pi-100"] {
-        assert_contains(&dashboard.get_text(path).await, &["Sign in</a> to see the messages"]);
+        assert_contains(&dashboard.get_text(path).await, &["Sign in</a> to see messages"]);
     }
     assert!(!test_dashboard().get_text("/").await.contains("to see the messages"));
     // The stream is the same for all viewers.
@@ -142,4 +142,19 @@ async fn foreign_host_names_are_refused() {
     for path in ["/metrics", "/healthz", "/login"] {
         assert_eq!(get(path, "foreign.test").await.status(), StatusCode::OK, "{path}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn versions_and_internal_addresses_need_a_sign_in() {
+    let dashboard = crate::test_dashboard();
+    let details = ["10.1.2.7", "192.168.1.102", "v1.36.0", "6.12.1"];
+    let (mut public_text, mut private_text) = (String::new(), String::new());
+    for path in ["/", "/api/status", "/metrics", "/nodes/pi-102", "/pods/default/web-1"] {
+        public_text += &dashboard.get_text(path).await;
+        private_text += &dashboard.get_text_as("reader-token", path).await;
+    }
+    assert_contains(&private_text, &details);
+    assert!(details.iter().all(|detail| !public_text.contains(detail)), "{public_text}");
+    assert!(!dashboard.get_text("/?q=10.1.2.7").await.contains("web-1"));
+    assert!(dashboard.get_text_as("reader-token", "/?q=10.1.2.7").await.contains("web-1"));
 }

@@ -32,7 +32,7 @@ async fn the_page_shows_the_cluster() {
         "events",
         event_object("e1", "Warning", "BackOff", "Back-off restarting", CREATION_TIMESTAMP),
     );
-    let page = dashboard.get_text("/").await;
+    let page = dashboard.get_text_as("reader-token", "/").await;
     for text in [
         "pi-102",
         "192.168.1.102",
@@ -88,7 +88,8 @@ async fn only_known_kinds_are_read_and_no_environment_is_shown() {
 #[tokio::test(start_paused = true)]
 async fn status_json_uses_kubernetes_field_names() {
     let dashboard = test_dashboard();
-    let status: Value = serde_json::from_str(&dashboard.get_text("/api/status").await).unwrap();
+    let status: Value =
+        serde_json::from_str(&dashboard.get_text_as("reader-token", "/api/status").await).unwrap();
     let pod = &status["pods"]["items"][0];
     assert_eq!(pod["podIP"], "10.1.2.7");
     assert_eq!((&pod["nodeName"], &pod["creationTimestamp"]), (&json!("pi-102"), &json!(CREATION_TIMESTAMP)));

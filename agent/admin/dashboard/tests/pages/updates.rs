@@ -16,9 +16,12 @@ async fn page_reports_the_results_of_update_checks() {
         node["metadata"]["annotations"] = json!({ "bramble.io/update-available": result });
         dashboard.api.put_object("nodes", node);
     }
-    let page = dashboard.get_text("/").await;
+    assert!(dashboard.get_text("/").await.contains("A newer Bramble is available</strong> for a, b"));
+    let page = dashboard.get_text_as("reader-token", "/").await;
     assert!(page.contains("Bramble 0.2.0 is available</strong> for a, b."), "{page}");
     assert!(page.contains("The check for updates fails</strong> on c."), "{page}");
     assert!(!page.contains("<script>") && !page.contains("Bramble unknown"), "{page}");
-    assert!(dashboard.get_text("/api/status").await.contains(r#""updateAvailable":"0.2.0""#));
+    assert!(
+        dashboard.get_text_as("reader-token", "/api/status").await.contains(r#""updateAvailable":"0.2.0""#)
+    );
 }

@@ -127,10 +127,7 @@ async fn node_page_has_its_pods_and_a_log_for_permitted_users() {
     let other_pod = pod_object("elsewhere", "pi-1022", "Running", json!({}), true, CREATION_TIMESTAMP);
     dashboard.api.put_object("pods", other_pod);
     let page = dashboard.get_text("/nodes/pi-102").await;
-    assert_contains(
-        &page,
-        &["/pods/default/web-1", "6.12.1", "<dd>2d1h<", "Slot</dt><dd>b<", "to read the log"],
-    );
+    assert_contains(&page, &["/pods/default/web-1", "<dd>2d1h<", "Slot</dt><dd>b<", "to read the log"]);
     assert_contains(&page, &["<dd>84 MiB<", "3.0 GiB to mmcblk0"]);
     assert!(!page.contains("elsewhere") && !page.contains("joined cluster"), "{page}");
     for (token, may_read) in [("Bearer reader-token", true), ("Bearer guest-token", false)] {

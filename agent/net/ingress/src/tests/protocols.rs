@@ -143,18 +143,18 @@ async fn websockets_are_connected() {
 async fn proxies_in_front_name_their_clients() {
     let port = start_application("web").await;
     let objects =
-        [vec![ingress("web", &[], &[("a", "Prefix", "/", "web")])], service("web", &[port])].concat();
+        [vec![ingress("web", &[], &[("a.test", "Prefix", "/", "web")])], service("web", &[port])].concat();
     let proxy = TestProxy::start_behind_proxy(objects);
     let mut stream = TcpStream::connect(proxy.http_address()).await.unwrap();
-    let request = "PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nGET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+    let request = "PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nGET / HTTP/1.1\r\nhost: a.test\r\nconnection: close\r\n\
         x-forwarded-for: 198.51.100.1\r\nx-forwarded-host: b\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     assert!(response.contains("x-forwarded-for: 192.0.2.7\n"), "{response}");
-    assert!(response.contains("x-forwarded-host: a\n"), "{response}");
+    assert!(response.contains("x-forwarded-host: a.test\n"), "{response}");
     // The PROXY protocol is optional.
-    let mut request = get_request("a", "/");
+    let mut request = get_request("a.test", "/");
     request.headers_mut().insert("x-forwarded-for", HeaderValue::from_static("198.51.100.1"));
     let body = proxy.send(request).await.body;
     assert!(body.contains("x-forwarded-for: 198.51.100.1\n"), "{body}");

@@ -410,7 +410,7 @@ mod tests {
     async fn other_machines_are_not_asked_for_credentials_without_encryption() {
         let (settings, receiver) = watch::channel(RegistrySettings::default());
         let access = AccessControl::new(test_client(), receiver, "secret");
-        let plain = RegistryConnection::default();
+        let plain = RegistryConnection { is_from_home: true, ..RegistryConnection::default() };
         for anonymous_pull in [true, false] {
             settings.send_modify(|settings| settings.anonymous_pull = anonymous_pull);
             for headers in [headers(None), headers(Some("Bearer anonymous"))] {

@@ -67,9 +67,9 @@ async fn start_sites(objects: Vec<Value>) -> (TestProxy, AuthService) {
 async fn service_decides_and_names_the_user() {
     let snippet = ("auth-snippet", "proxy_set_header X-Forwarded-Method $request_method;\n");
     let (proxy, auth) =
-        start_sites(vec![site("a", &[AUTH_URL, IDENTITY, snippet, ("auth-method", "GET")])]).await;
+        start_sites(vec![site("a.test", &[AUTH_URL, IDENTITY, snippet, ("auth-method", "GET")])]).await;
     let request = Request::post("/page?x=1")
-        .header("host", "a:81")
+        .header("host", "a.test:81")
         .header(SESSION.0, SESSION.1)
         .header("remote-user", "forged")
         .header("remote_user", "forged")
@@ -87,10 +87,10 @@ async fn service_decides_and_names_the_user() {
     assert_eq!(format!("{} {}", asked.method, asked.uri), "GET /api/authz/auth-request");
     for (name, value) in [
         ("host", Some("auth.shop.svc.cluster.local")),
-        ("x-original-url", Some("http://a:81/page?x=1")),
+        ("x-original-url", Some("http://a.test:81/page?x=1")),
         ("x-original-method", Some("POST")),
         ("x-forwarded-method", Some("POST")),
-        ("x-forwarded-host", Some("a:81")),
+        ("x-forwarded-host", Some("a.test:81")),
         ("x-forwarded-for", Some("127.0.0.1")),
         ("x-forwarded-uri", None),
         ("content-length", None),

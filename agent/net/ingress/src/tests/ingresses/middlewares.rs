@@ -64,10 +64,10 @@ async fn requests_are_redirected() {
     }
     let post = Request::post("/").header("host", "a").body(Full::<Bytes>::default()).unwrap();
     assert_eq!(proxy.send(post).await.status, 308);
-    let objects = site_with_middlewares("a", &[json!({"redirectScheme": {"scheme": "https"}})]);
+    let objects = site_with_middlewares("a.test", &[json!({"redirectScheme": {"scheme": "https"}})]);
     let proxy =
         TestProxy::start_behind_proxy([objects, service("web", &[start_application("web").await])].concat());
-    assert_eq!(proxy.get_with("a", "/", &[("x-forwarded-proto", "https")]).await.status, 200);
+    assert_eq!(proxy.get_with("a.test", "/", &[("x-forwarded-proto", "https")]).await.status, 200);
 }
 
 #[tokio::test]
@@ -182,11 +182,11 @@ async fn authentication_service_answers_clients_that_it_refuses() {
     let spec = json!({"forwardAuth": {"address": "http://auth.shop/verify?a=$b", "trustForwardHeader": true,
         "authResponseHeaders": ["Remote-User", "Remote-Groups"], "authResponseHeadersRegex": "^X-Int|^X_Role",
         "addAuthCookiesToResponse": ["session"]}});
-    let proxy = start_sites(&[site_with_middlewares("a", &[spec]), service("auth", &[auth.port])]).await;
+    let proxy = start_sites(&[site_with_middlewares("a.test", &[spec]), service("auth", &[auth.port])]).await;
     let forged = ["remote-groups", "x-interest", "x_role", "x-forwarded-uri", "x-forwarded-host"]
         .map(|name| (name, "forged"));
     let headers = [&forged[..], &[SESSION, ("x-original-url", "http://other/")]].concat();
-    let response = proxy.get_with("a", "/page?x", &headers).await;
+    let response = proxy.get_with("a.test", "/page?x", &headers).await;
     assert!(response.has_line("remote-user: alice") && response.has_line("x-internal: 1"), "{response:?}");
     assert!(!response.body.contains("forged"), "{response:?}");
     assert_eq!(response.headers.get_all("set-cookie").iter().collect::<Vec<_>>(), ["session=renewed"]);
@@ -194,8 +194,8 @@ async fn authentication_service_answers_clients_that_it_refuses() {
     assert!(asked.uri == "/verify?a=$b" && !asked.headers.contains_key("x-original-url"), "{asked:?}");
     let forwarded =
         ["method", "proto", "host", "uri"].map(|name| &asked.headers[format!("x-forwarded-{name}")]);
-    assert_eq!(forwarded, ["GET", "http", "a", "/page?x"]);
-    let denial = proxy.get_with("a", "/", &[("cookie", "status=302")]).await;
+    assert_eq!(forwarded, ["GET", "http", "a.test", "/page?x"]);
+    let denial = proxy.get_with("a.test", "/", &[("cookie", "status=302")]).await;
     assert_eq!((denial.status.as_u16(), denial.header("location")), (302, "http://auth.shop/login"));
     assert_eq!(
         (denial.body.as_str(), denial.headers.get_all("set-cookie").iter().count()),

@@ -22,16 +22,16 @@ fn class_with(settings: &[(&str, &str)]) -> Value {
     class
 }
 
-/// The host `plain`, and the host `tls` with a certificate.
+/// The host `plain.test`, and the host `tls.test` with a certificate.
 async fn sites(settings: &[(&str, &str)]) -> Vec<Value> {
-    let rules = [("plain", "Prefix", "/", "web"), ("plain", "Exact", CHALLENGE, "web")];
-    let mut with_tls = ingress("tls", &[], &[("tls", "Prefix", "/", "web")]);
-    with_tls["spec"]["tls"] = json!([{"hosts": ["tls"], "secretName": "tls"}]);
+    let rules = [("plain.test", "Prefix", "/", "web"), ("plain.test", "Exact", CHALLENGE, "web")];
+    let mut with_tls = ingress("tls.test", &[], &[("tls.test", "Prefix", "/", "web")]);
+    with_tls["spec"]["tls"] = json!([{"hosts": ["tls.test"], "secretName": "tls.test"}]);
     let objects = vec![
         class_with(settings),
-        ingress("plain", &[], &rules),
+        ingress("plain.test", &[], &rules),
         with_tls,
-        certificate_secret("tls", "tls").0,
+        certificate_secret("tls.test", "tls.test").0,
     ];
     [objects, service("web", &[start_application("web").await])].concat()
 }
@@ -39,12 +39,12 @@ async fn sites(settings: &[(&str, &str)]) -> Vec<Value> {
 #[tokio::test]
 async fn all_requests_but_challenges_are_redirected_to_https() {
     let proxy = TestProxy::start(sites(&[("redirect-to-https", "true")]).await);
-    for host in ["plain", "tls", "without-route"] {
+    for host in ["plain.test", "tls.test", "without-route"] {
         let response = proxy.get(host, "/a?b").await;
         let location = format!("https://{host}:{}/a?b", proxy.ports.https);
         assert_eq!((response.status.as_u16(), response.header("location")), (308, location.as_str()));
     }
-    assert_eq!(proxy.get("plain", CHALLENGE).await.status, 200);
+    assert_eq!(proxy.get("plain.test", CHALLENGE).await.status, 200);
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn proxy_that_has_ended_tls_is_never_redirected_in_a_loop() {
     ] {
         let https = middleware("shop", "https", &json!({"redirectScheme": {"scheme": "https"}}));
         let proxy = TestProxy::start([sites(settings).await, vec![https]].concat());
-        let host = format!("tls:{}", proxy.ports.https);
+        let host = format!("tls.test:{}", proxy.ports.https);
         let response =
             proxy.get_with(&host, "/", &[FORWARDED_WITH_TLS, ("x-forwarded-for", "192.0.2.7")]).await;
         assert!(
@@ -77,17 +77,17 @@ async fn request_that_skips_the_redirect_gets_the_routes_for_https() {
     let only_https = |route| with_field(route, "entryPoints", json!(["websecure"]));
     let objects = vec![
         middleware("shop", "deny-all", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
-        only_https(guard("(Host(`plain`) || Host(`tls`)) && PathPrefix(`/admin`)")),
-        only_https(route("secure", "Host(`secure`)")),
+        only_https(guard("(Host(`plain.test`) || Host(`tls.test`)) && PathPrefix(`/admin`)")),
+        only_https(route("secure.test", "Host(`secure.test`)")),
     ];
     for (settings, host, path, status) in [
-        (&[redirect, trusted][..], "plain", "/admin", 403),
-        (&[redirect, trusted], "plain", "/", 200),
-        (&[redirect, trusted], "secure", "/", 200),
-        (&[trusted], "secure", "/", 200),
-        (&[trusted], "tls", "/admin", 403),
-        (&[], "tls", "/admin", 403),
-        (&[], "secure", "/", 308),
+        (&[redirect, trusted][..], "plain.test", "/admin", 403),
+        (&[redirect, trusted], "plain.test", "/", 200),
+        (&[redirect, trusted], "secure.test", "/", 200),
+        (&[trusted], "secure.test", "/", 200),
+        (&[trusted], "tls.test", "/admin", 403),
+        (&[], "tls.test", "/admin", 403),
+        (&[], "secure.test", "/", 308),
     ] {
         let proxy = TestProxy::start([sites(settings).await, objects.clone()].concat());
         let response = proxy.get_with(host, path, &[FORWARDED_WITH_TLS]).await;
@@ -97,14 +97,17 @@ async fn request_that_skips_the_redirect_gets_the_routes_for_https() {
 
 #[tokio::test]
 async fn ingresses_without_a_class_can_behave_as_under_traefik() {
-    let admin =
-        ingress("admin", &[("allowlist-source-range", "192.0.2.1")], &[("plain", "Prefix", "/admin", "web")]);
+    let admin = ingress(
+        "admin",
+        &[("allowlist-source-range", "192.0.2.1")],
+        &[("plain.test", "Prefix", "/admin", "web")],
+    );
     for (setting, without_tls, longer_name) in [("", 308, 200), ("traefik", 200, 403)] {
         let proxy = TestProxy::start(
             [sites(&[("classless-ingresses", setting)]).await, vec![admin.clone()]].concat(),
         );
-        assert_eq!(proxy.get("tls", "/").await.status, without_tls, "{setting}");
-        assert_eq!(proxy.get("plain", "/admin.php").await.status, longer_name, "{setting}");
+        assert_eq!(proxy.get("tls.test", "/").await.status, without_tls, "{setting}");
+        assert_eq!(proxy.get("plain.test", "/admin.php").await.status, longer_name, "{setting}");
     }
 }
 
@@ -121,8 +124,8 @@ async fn default_middlewares_come_before_those_of_a_site() {
     let settings = [("default-middlewares", "shop-first@kubernetescrd,shop-once@kubernetescrd")];
     let proxy = TestProxy::start([sites(&settings).await, objects].concat());
     assert!(proxy.get("own", "/x").await.has_line("GET /second/first/x"));
-    assert!(proxy.get("plain", "/x").await.has_line("GET /first/x"));
-    assert_eq!(proxy.get("plain", "/x").await.status, 429);
+    assert!(proxy.get("plain.test", "/x").await.has_line("GET /first/x"));
+    assert_eq!(proxy.get("plain.test", "/x").await.status, 429);
 }
 
 #[tokio::test]
@@ -139,7 +142,7 @@ async fn no_site_avoids_a_default_middleware_that_restricts_access_or_is_missing
         assert!(built.table.ports[&443].passthrough_routes.is_empty(), "{name}");
         let mut refusals = built.problems.iter().filter(|problem| problem.is_refusal);
         assert_eq!(refusals.any(|problem| problem.message.contains("all sites")), status == 503, "{name}");
-        assert_eq!(TestProxy::start(objects).get("plain", "/").await.status, status, "{name}");
+        assert_eq!(TestProxy::start(objects).get("plain.test", "/").await.status, status, "{name}");
     }
 }
 
@@ -153,5 +156,27 @@ fn invalid_and_unknown_settings_are_reported() {
     ] {
         let problems = build_routes(&TestObjects(vec![class_with(&[setting])]), PORTS).problems;
         assert!(problems.len() == 1 && problems[0].message.contains(expected), "{problems:?}");
+    }
+}
+
+#[tokio::test]
+async fn allow_list_for_all_sites_does_not_open_a_name_at_home() {
+    let everyone = json!({"ipAllowList": {"sourceRange": ["0.0.0.0/0"]}});
+    let settings = [("default-middlewares", "shop-all@kubernetescrd"), ("trusted-proxies", "127.0.0.1")];
+    let own_list = [("allowlist-source-range", "192.0.2.0/24")];
+    let objects = vec![
+        middleware("shop", "all", &everyone),
+        ingress("closed", &[], &[("closed.lan", "Prefix", "/", "web")]),
+        ingress("open", &own_list, &[("open.lan", "Prefix", "/", "web")]),
+    ];
+    let proxy = TestProxy::start([sites(&settings).await, objects].concat());
+    for (host, visitor, status) in
+        [("closed.lan", "192.0.2.7", 403), ("closed.lan", "192.168.1.9", 200), ("open.lan", "192.0.2.7", 200)]
+    {
+        assert_eq!(
+            proxy.get_with(host, "/", &[("x-forwarded-for", visitor)]).await.status,
+            status,
+            "{host} {visitor}"
+        );
     }
 }

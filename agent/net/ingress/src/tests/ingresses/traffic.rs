@@ -131,10 +131,10 @@ fn canaries_without_effect_are_reported() {
 #[tokio::test]
 async fn hsts_is_only_sent_with_tls() {
     let objects =
-        [vec![site("a", &[("hsts-max-age", "60")])], service("web", &[start_application("web").await])];
+        [vec![site("a.test", &[("hsts-max-age", "60")])], service("web", &[start_application("web").await])];
     let proxy = TestProxy::start_behind_proxy(objects.concat());
     for (scheme, expected) in [("https", "max-age=60"), ("http", "")] {
-        let response = proxy.get_with("a", "/", &[("x-forwarded-proto", scheme)]).await;
+        let response = proxy.get_with("a.test", "/", &[("x-forwarded-proto", scheme)]).await;
         assert_eq!(response.header("strict-transport-security"), expected);
     }
 }
