@@ -127,6 +127,7 @@ SECTION_TITLES = {
     "pull": "Image pulls",
     "proxy": "Services",
     "ingress": "Ingress",
+    "encryption": "Encryption of pod traffic",
     "services": "Thousands of services",
     "volumes": "Copies of volumes",
     "moves": "Moves of volumes",
