@@ -17,14 +17,11 @@ use machine_monitor::{
 };
 use network::{EncryptionMode, EncryptionState, WIREGUARD_PORT, WireGuardKey};
 use resources::rules::pod_encryption::{
-    REQUIRED_ANNOTATION, REQUIRED_BY_DEFAULT, REQUIRED_BY_FILE, TURN_OFF_ADVICE,
+    PUBLIC_KEY_ANNOTATION, REQUIRED_ANNOTATION, REQUIRED_BY_DEFAULT, REQUIRED_BY_FILE, TRIAL_ANNOTATION,
+    TURN_OFF_ADVICE,
 };
 use serde_json::{Value, json};
 
-/// The public key in base64, as `wg` prints it.
-const PUBLIC_KEY_ANNOTATION: &str = "bramble.io/wireguard-public-key";
-/// One of the three values below, until the cluster encrypts.
-const TRIAL_ANNOTATION: &str = "bramble.io/wireguard-trial";
 const TRIAL_PASSED: &str = "passed";
 const TRIAL_WAITS: &str = "waiting";
 const TRIAL_IMPOSSIBLE: &str = "unavailable";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use resources::KindDescriptor;
+use resources::rules::pod_encryption::ENCRYPTION_ANNOTATIONS;
 use resources::selectors::label_selector::Selector;
 use serde_json::{Value, json};
 
@@ -99,7 +100,24 @@ impl<'a> AdmissionAttributes<'a> {
             || self.kind.custom_version().is_some_and(|version| version.is_terminating);
         self.context.is_internal
             || self.kind.group == ADMISSION_GROUP
+            || self.publishes_node_key()
             || (self.operation == AdmissionOperation::Delete && has_terminating_kind())
+    }
+
+    /// Whether a node changes only its annotations for encryption. Its key is new after each boot, and no webhook on another
+    /// node can be reached before the other nodes know that key.
+    fn publishes_node_key(&self) -> bool {
+        let other_fields = |node: Option<&Value>| {
+            let mut node = node?.clone();
+            let metadata = node["metadata"].as_object_mut()?;
+            metadata.remove("managedFields");
+            let mut annotations = metadata.remove("annotations").unwrap_or(json!({}));
+            annotations.as_object_mut()?.retain(|name, _| !ENCRYPTION_ANNOTATIONS.contains(&name.as_str()));
+            Some((node, annotations))
+        };
+        self.concerns(AdmissionOperation::Update, "", "nodes")
+            && self.context.user.node_name() == Some(self.name())
+            && other_fields(self.object).is_some_and(|new| Some(new) == other_fields(self.old_object))
     }
 
     fn resource_with_subresource(&self) -> String {

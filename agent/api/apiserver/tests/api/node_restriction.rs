@@ -200,3 +200,16 @@ async fn node_changes_images_only_while_the_registry_is_enabled() {
         assert_eq!(send_as_node(&server, method, &format!("{REPOSITORIES_PATH}/app")).await.code, code);
     }
 }
+
+/// After a boot, the leader cannot reach a webhook on this node before the key is stored.
+#[tokio::test]
+async fn webhooks_cannot_keep_a_node_from_publishing_its_key() {
+    let server = TestApiServer::new().await;
+    server.create_object("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    let webhook = super::admission_webhooks::FakeWebhook::new(|_| json!({"allowed": false})).await;
+    server.create_validating_webhook(webhook.webhook_configuration("judge", &["nodes"])).await;
+    for (name, code) in [("bramble.io/wireguard-public-key", 200), ("example.org/other", 400)] {
+        let patch = json!({"metadata": {"annotations": {name: "AAAA"}}});
+        write_as_node(&server, Method::PATCH, "/api/v1/nodes/n1", patch).await.expect_code(code);
+    }
+}
