@@ -92,6 +92,15 @@ fn check_pod_paths(cluster: &TestCluster) {
     cluster.run(1, "nft delete table ip narrow");
 }
 
+/// WireGuard between the nodes carries a client whose route leads to another node than that of the pod.
+fn check_routed_client(cluster: &TestCluster) {
+    let (node, pod) = (cluster.node_address(1), pod_addresses(cluster, "web-2").remove(0));
+    let patch = serde_json::json!({"spec": {"podNetwork": {"routedNetworks": [format!("{node}/24")]}}});
+    cluster.run(1, &format!("kubectl patch clustersettings cluster --type merge -p '{patch}'"));
+    cluster.run("lan", &format!("ip route add {pod} via {node}"));
+    cluster.wait_for_stdout("lan", &format!("curl -s --max-time 5 {pod}"), "web-2");
+}
+
 fn set_encryption(cluster: &TestCluster, is_enabled: bool) {
     let patch = serde_json::json!({"spec": {"podNetwork": {"encryption": is_enabled}}});
     cluster.wait_for_success(1, &format!("kubectl patch clustersettings cluster --type merge -p '{patch}'"));
@@ -117,6 +126,7 @@ fn check_encryption(cluster: &TestCluster) {
         wait_for_path_result(cluster, 2, "exchange encrypted packets of 1220 bytes");
         cluster.wait_for_stdout(1, "kubectl exec web-1 -- cat /sys/class/net/eth0/mtu", "1220");
         assert_pods_reach_each_other(cluster);
+        check_routed_client(cluster);
     }
     set_encryption(cluster, false);
     wait_for_path_result(cluster, 2, "exchange packets of 1230 bytes");

@@ -349,6 +349,15 @@ impl NodeNetwork {
         self.set_peers(PeerSet { nodes: Vec::new(), encryption: EncryptionMode::Required, boundary }).await
     }
 
+    /// Protects the pods that start after a boot, before the other nodes are known. Running pods may have clients on
+    /// these nodes, so their boundary waits for [`NodeNetwork::set_peers`].
+    pub async fn close_boundary_after_boot(&self, boundary: &ClusterBoundary) -> Result<(), NetworkError> {
+        if self.attached_pods().await.is_empty() {
+            self.tunnel_guard.close_if_open(&self.config, boundary).await?;
+        }
+        Ok(())
+    }
+
     /// Whether each other node has exchanged encrypted packets with this one.
     pub async fn have_all_peers_answered(&self) -> bool {
         let answering_peers = routing::wireguard::read_answering_peers().await.unwrap_or_default();

@@ -194,6 +194,8 @@ impl PodNetworkController {
             let _ = self.update_peers(&network, nodes).await;
         } else if self.encryption.is_configured {
             network.remove_unencrypted_routes(self.boundary(&[])).await?;
+        } else {
+            network.close_boundary_after_boot(&self.boundary(&[])).await?;
         }
         self.encryption_state = network.encryption_state();
         self.state.set_pod_cidrs(pod_cidrs);

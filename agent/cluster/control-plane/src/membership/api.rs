@@ -21,8 +21,8 @@ use cluster::join::{
 use cluster::members::{ClusterMember, new_raft_id, newest_common_log_format};
 use cluster::pki::{CertificateSubject, MASTERS_GROUP};
 use http::{Method, Request, Response, StatusCode};
-use resources::rules::pod_encryption::{REQUIRED_ANNOTATION, TURN_OFF_ADVICE};
-use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use resources::rules::pod_encryption::{REQUIRED_ANNOTATION, REQUIRED_BY_FILE, TURN_OFF_ADVICE};
+use store::{Kv, KvRecord, KvWrite, Precondition, StoreStatus, Txn};
 use sys::unix_now;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::error::Elapsed;
@@ -73,11 +73,15 @@ struct MembershipApiInner {
     exporter: StateExporter,
 }
 
+/// A node that is off keeps its annotation after the owner has turned encryption off.
 fn is_pod_traffic_encrypted(kv: &dyn Kv) -> bool {
-    let mut nodes = kv.list("/registry/core/nodes/", None, 0).records.into_iter();
-    nodes.any(|record| {
-        let node: serde_json::Value = serde_json::from_slice(&record.value).unwrap_or_default();
-        node["metadata"]["annotations"][REQUIRED_ANNOTATION].is_string()
+    let parse =
+        |record: KvRecord| serde_json::from_slice::<serde_json::Value>(&record.value).unwrap_or_default();
+    let settings = kv.get(cluster_settings::OBJECT_STORE_KEY).map(parse).unwrap_or_default();
+    let is_enabled = settings["spec"]["podNetwork"]["encryption"] != false;
+    kv.list("/registry/core/nodes/", None, 0).records.into_iter().map(parse).any(|node| {
+        let value = &node["metadata"]["annotations"][REQUIRED_ANNOTATION];
+        value == REQUIRED_BY_FILE || (is_enabled && value.is_string())
     })
 }
 

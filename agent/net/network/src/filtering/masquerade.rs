@@ -5,6 +5,7 @@
 //!     chain postrouting {
 //!         type nat hook postrouting priority srcnat;
 //!         ip saddr POD_CIDR ip daddr != CLUSTER_CIDR oifname != "bram*" masquerade
+//!         ip saddr != CLUSTER_CIDR oifname "bramble.wg" snat to NETWORK_ADDRESS
 //!     }
 //!     chain node-dns {    # only for IPv4
 //!         type nat hook output priority dstnat;
@@ -28,6 +29,7 @@ use crate::filtering::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
 };
 use crate::kernel::links::INTERFACE_PREFIX;
+use crate::routing::wireguard::WIREGUARD_INTERFACE;
 
 const TABLE_NAME: &str = "bramble";
 const MASQUERADE_CHAIN: &str = "postrouting";
@@ -60,6 +62,11 @@ pub(crate) async fn replace_masquerade_rule(
     batch.replace_table(table);
     batch.add_base_chain(table, MASQUERADE_CHAIN, hook);
     batch.add_rule(table, MASQUERADE_CHAIN, rule);
+    // WireGuard accepts only the sources of pods, and the clients of a VPN or a routed network have other addresses.
+    let routed_clients = NftRule::new()
+        .match_network(IpField::Source, Operator::NotEqual, &cluster_cidr)
+        .match_interface(MetaField::OutputInterface, Operator::Equal, WIREGUARD_INTERFACE);
+    batch.add_rule(table, MASQUERADE_CHAIN, routed_clients.replace_source_address(pod_cidr.network()));
     if table.family == NftFamily::Ipv4 {
         add_node_dns_chain(&mut batch, table);
     }

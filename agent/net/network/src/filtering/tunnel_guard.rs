@@ -180,6 +180,21 @@ impl TunnelGuard {
         Ok(())
     }
 
+    /// Closes the boundary unless rules from before a restart exist.
+    pub(crate) async fn close_if_open(
+        &self,
+        config: &NetworkConfig,
+        boundary: &ClusterBoundary,
+    ) -> Result<(), NetworkError> {
+        let exists = nft::is_chain_installed(guard_table(NftFamily::Ipv4), PREROUTING_CHAIN).await;
+        if exists.map_err(NetworkError::GuardRule)? {
+            return Ok(());
+        }
+        let mut rules = GuardRules::default();
+        rules.close_boundary(config, boundary);
+        self.update(rules).await
+    }
+
     /// Restores the rules that another program has removed, or replaced with a saved copy.
     pub(crate) async fn restore(&self) -> Result<(), NetworkError> {
         match &*self.0.lock().await {
