@@ -1,6 +1,6 @@
 //! Named kubeconfigs. A certificate has no group, so its user has only the rights of its own bindings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use api_client::{ApiClient, ResourceApi};
@@ -150,6 +150,13 @@ impl NamedKubeconfig {
 
     pub fn expires_soon(&self, now: Timestamp) -> bool {
         now < self.expires && self.expires.duration_since(now) <= WARNING_PERIOD
+    }
+
+    /// Whether this kubeconfig has the rights of an earlier one that is in its last days, or has expired.
+    pub fn renews(&self, earlier: &Self, now: Timestamp) -> bool {
+        self.role == earlier.role
+            && BTreeSet::from_iter(&self.namespaces) == BTreeSet::from_iter(&earlier.namespaces)
+            && earlier.expires.duration_since(now) <= WARNING_PERIOD
     }
 
     /// Returns the command that prints a replacement with the same name and rights.

@@ -28,7 +28,7 @@ pub use health::{ReadinessCheck, ReadinessSource};
 pub use metrics::{ClientCertificateExpiry, ForwardedScrape};
 
 use crate::authorization::denied_accounts::DeniedAccounts;
-use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
+use crate::authorization::{AuthorizationDecision, MASTERS_GROUP, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
 use crate::request::{NodeAuthorizationQueue, QueryParams, RequestAccount, RequestChanges, WebhookTime};
 use crate::service_account_tokens::ServiceAccountTokens;
@@ -76,6 +76,15 @@ pub(crate) struct RequestHandler {
 }
 
 impl RequestHandler {
+    /// A kubeconfig of `kube-config` has no group, and is an administrator's through its binding.
+    fn is_administrator(&self, user: &User) -> bool {
+        let everything =
+            RequestAttributes { verb: "*", group: "*", plural: "*", ..RequestAttributes::default() };
+        user.is_in_group(MASTERS_GROUP)
+            || (user.name.starts_with("kubeconfig:")
+                && matches!(authorize(user, &everything, &*self.storage), AuthorizationDecision::Allow(_)))
+    }
+
     pub fn new(
         config: Arc<ApiServerConfig>,
         storage: Arc<ObjectStorage>,
@@ -195,7 +204,7 @@ impl RequestHandler {
         let changes = RequestChanges::default();
         let account = user.as_ref().map_or_else(
             |_| Ok(RequestAccount::default()),
-            |user| self.client_limits.open_account(user, &route, &request),
+            |user| self.client_limits.open_account(user, self.is_administrator(user), &route, &request),
         )?;
         let serve = pin!(self.serve_on_leader(route, user, query, request, &trail));
         let result = changes.record_during(account.charge_during(serve)).await;

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::encoding::request_body::{SMALL_BODY_BYTES, may_have_aliases, media_type, read_body};
 use super::encoding::response_format::header_str;
 use super::route::Route;
-use crate::authorization::{MASTERS_GROUP, NODE_LEASE_NAMESPACE, User};
+use crate::authorization::{NODE_LEASE_NAMESPACE, User};
 use crate::config::ApiServerConfig;
 use crate::request::{DECODED_SIZE_FACTOR, MemoryBudget, RequestAccount, ResourceTarget};
 use crate::status::{Result, Status};
@@ -64,6 +64,7 @@ impl ClientLimits {
     pub fn open_account(
         &self,
         user: &User,
+        is_administrator: bool,
         route: &Route,
         request: &Request<Body>,
     ) -> Result<RequestAccount> {
@@ -78,7 +79,7 @@ impl ClientLimits {
                 if is_heartbeat(node, route, request.method()) { &self.heartbeats } else { &self.nodes };
             return Ok(budget.open_account(&user.name, abort_token));
         }
-        if user.is_in_group(MASTERS_GROUP) {
+        if is_administrator {
             // All programs with the administrator's kubeconfig are one user, and kubectl has to work when another fails.
             let program = header_str(request.headers(), header::USER_AGENT).split(['/', ' ']).next();
             let client = match resources::truncate_str(program.unwrap_or_default(), MAX_PROGRAM_NAME_BYTES) {

@@ -105,7 +105,8 @@ async fn print_kubeconfig(
         }
     }
     let replaced = find_by_name(&client, name).await?;
-    if !replaced.is_empty() {
+    // The shell may have emptied the file of the earlier kubeconfig already, so a renewal must not fail without a terminal.
+    if !replaced.iter().all(|earlier| kubeconfig.renews(earlier, Timestamp::now())) {
         risks.push(format!("This revokes the earlier kubeconfig {name}."));
     }
     if !risks.is_empty() {
