@@ -66,10 +66,15 @@ fn gateways_are_served() {
         format!("{page}shop.Cart/Add -H 'content-type: application/grpc' -o /dev/null -w '%{{http_code}}'");
     assert_eq!(cluster.run("lan", &call), "503");
     check_unsupported_gateway_fields(cluster, &page);
-    // The port belongs to a Service of type LoadBalancer as soon as there is one.
+    // A new load balancer gets the port only after the last site has gone.
+    cluster.wait_for_success(1, "kubectl -n kube-system get service ingress -o yaml | grep reserved-ports");
     cluster.run(1, "kubectl create service loadbalancer other --tcp 8000:8000");
-    let message = cluster.wait_for_event("web", "PortUnavailable");
-    assert!(message.contains("used by service default/other"), "{message}");
+    let message = cluster.wait_for_event("other", "PortUnavailable");
+    assert!(message.contains("used by service kube-system/ingress"), "{message}");
+    assert_eq!(cluster.run("lan", &page), "web\n");
+    cluster.run(1, "kubectl delete gateway web");
+    let address = "kubectl get service other -o 'jsonpath={.status.loadBalancer.ingress[0].ip}'";
+    cluster.wait_for_stdout(1, address, &cluster.node_address(1));
 }
 
 /// `request` gets the page of the Gateway `web`.

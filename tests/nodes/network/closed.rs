@@ -160,7 +160,9 @@ fn check_other_ways_to_sites(cluster: &TestCluster, targets: &Targets) {
     expect(cluster, targets, Guest, "NODE:30082 -H Host:vault.lan", "200");
     expect(cluster, targets, Stranger, "NODE:30082 -H Host:vault.lan", "403");
 
-    cluster.run(1, "kubectl expose pod client --name chart --port 80 --type LoadBalancer");
+    // The label names the class of the nodes, which is no other controller.
+    let label = "--labels app.kubernetes.io/name=bramble";
+    cluster.run(1, &format!("kubectl expose pod client --name chart --port 80 --type LoadBalancer {label}"));
     let message = cluster.wait_for_event("chart", "PortUnavailable");
     assert!(message.contains("kube-system/ingress, which serves sites"), "{message}");
     cluster.wait_until_caught_up();

@@ -25,6 +25,13 @@ pub fn check_editor(cluster: &TestCluster) {
     let alias = |target: &str| {
         format!("{KID} create service externalname alias --dry-run=server --external-name {target}")
     };
+    let class = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "other"},
+        "spec": {"controller": "example.org/other"}}"#;
+    cluster.write_file("class.json", class);
+    let balancer = |name: &str| {
+        let options = "--name balancer --port 80 --type LoadBalancer --dry-run=server";
+        format!("{KID} expose deployment game {options} --labels app.kubernetes.io/name={name}")
+    };
     let as_owner = |command: String| command.replace("--as kid", "");
     let as_lead = |arguments: &str| format!("kubectl --as lead -n kid {arguments}");
     let endpoints = r#"{"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "e"},
@@ -54,9 +61,13 @@ pub fn check_editor(cluster: &TestCluster) {
             format!("{KID} expose deployment game --name nas --port 80 --external-ip 192.168.1.5"),
             Some("LoadBalancer"),
         ),
+        ("kubectl create -f class.json".to_owned(), None),
+        (balancer("game"), None),
+        (balancer("other"), Some("app.kubernetes.io/name")),
         (alias("db.example.org"), None),
         (alias("game.kid.svc.cluster.local"), None),
         (alias("web.default.svc.cluster.local"), Some("administrator")),
+        (alias("web.default.svc.kid.svc"), Some("administrator")),
         (alias("web.default"), Some("administrator")),
         (alias("10.0.0.1"), Some("administrator")),
         (alias("node1.local"), Some("administrator")),

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use agent_socket::HistoryEntryKind;
 use problems::machines::MachineCache;
 use problems::rows::{EventRow, NodeRow, PodRow};
 use problems::{ClusterProblem, Diagnosis};
@@ -93,6 +94,11 @@ impl<'a> TextRedactor<'a> {
         }
         for fault in status.machines.iter_mut().flat_map(|machine| &mut machine.report.object_faults) {
             self.redact(&mut fault.detail, [ListPermission::new(&fault.kind, &fault.namespace)]);
+        }
+        for update in status.history.rows.iter_mut().filter(|row| row.kind == HistoryEntryKind::Update) {
+            if self.redact(&mut update.summary, [ListPermission::new("Pod", "")]) {
+                update.summary.push_str("Changed the version");
+            }
         }
         for service in &mut status.services.rows {
             self.redact(&mut service.cluster_ip, [ListPermission::new("Service", &service.namespace)]);

@@ -9,6 +9,8 @@ mod pods;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use resources::rules::ingress_classes::is_service_of_controller;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::{AdmissionAttributes, AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
@@ -111,15 +113,21 @@ fn check_service(write: &LimitedWrite<'_>) -> Option<String> {
              type LoadBalancer, or ask an administrator to set the field"
         ));
     }
+    if is_balancer_of_controller(write, write.new) && !is_balancer_of_controller(write, write.old) {
+        let reason =
+            "cannot label a load balancer like an ingress controller, which would get the ports of all sites";
+        return Some(format!(
+            "{reason}: change the label app.kubernetes.io/name, or ask an administrator to create it"
+        ));
+    }
     let target = |service| {
         let is_alias = str_at(service, "/spec/type") == "ExternalName";
         is_alias.then(|| str_at(service, "/spec/externalName").trim_end_matches('.')).into_iter().collect()
     };
     let target: &str = write.added(target).next()?;
     let is_inside = match target.split('.').collect::<Vec<_>>()[..] {
-        [.., namespace, "svc"] | [_, namespace, "svc", ..] | [_, _, namespace, "svc", ..] => {
-            namespace != write.namespace
-        }
+        [_, namespace, "svc"] | [_, namespace, "svc", "cluster", "local"] => namespace != write.namespace,
+        ref labels if labels.contains(&"svc") => true,
         [_, namespace] if write.storage.get_object("", "namespaces", "", namespace).is_some() => {
             namespace != write.namespace
         }
@@ -133,6 +141,16 @@ fn check_service(write: &LimitedWrite<'_>) -> Option<String> {
              administrator to create this Service"
         )
     })
+}
+
+fn is_balancer_of_controller(write: &LimitedWrite<'_>, service: &Value) -> bool {
+    let is_match = |class: Value| {
+        let parsed =
+            Deserialize::deserialize(&service["metadata"]).ok().zip(serde_json::from_value(class).ok());
+        parsed.is_some_and(|(metadata, class)| is_service_of_controller(&metadata, &class))
+    };
+    str_at(service, "/spec/type") == "LoadBalancer"
+        && write.storage.list_objects("networking.k8s.io", "ingressclasses", "").into_iter().any(is_match)
 }
 
 fn check_endpoints(write: &LimitedWrite<'_>) -> Option<String> {

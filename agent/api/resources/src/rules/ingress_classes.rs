@@ -6,6 +6,7 @@
 use std::borrow::Borrow;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// The controller that the IngressClasses of the nodes name.
 pub const INGRESS_CONTROLLER_NAME: &str = "bramble.io/ingress";
@@ -105,6 +106,17 @@ impl<'a> IngressOwner<'a> {
 
 pub fn is_class_of_nodes(class: &IngressClass) -> bool {
     controller(class) == Some(INGRESS_CONTROLLER_NAME)
+}
+
+/// Whether a Service belongs to another ingress controller. Charts give their Service and their class the same name label.
+pub fn is_service_of_controller(service: &ObjectMeta, class: &IngressClass) -> bool {
+    let name_label = |meta: &ObjectMeta| meta.labels.as_ref()?.get("app.kubernetes.io/name").cloned();
+    let annotations = class.metadata.annotations.as_ref();
+    let release_namespace =
+        annotations.and_then(|annotations| annotations.get("meta.helm.sh/release-namespace"));
+    !is_class_of_nodes(class)
+        && name_label(service) == name_label(&class.metadata).or_else(|| class.metadata.name.clone())
+        && release_namespace.is_none_or(|namespace| service.namespace.as_ref() == Some(namespace))
 }
 
 fn controller(class: &IngressClass) -> Option<&str> {

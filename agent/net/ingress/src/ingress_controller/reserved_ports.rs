@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
+use resources::rules::ingress_classes::is_service_of_controller;
 use resources::rules::ingress_service::{
     INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, PortReservations, RESERVED_PORTS_ANNOTATION, is_ingress_service,
     port_reservations, reservation_name,
@@ -15,9 +16,6 @@ use resources::rules::ingress_service::{
 use serde_json::json;
 
 use crate::watches::port_claims::find_port_claims;
-
-const NAME_LABEL: &str = "app.kubernetes.io/name";
-const RELEASE_NAMESPACE_ANNOTATION: &str = "meta.helm.sh/release-namespace";
 
 /// Decides who gets each port at which sites are served. A port that a load balancer had before is left out.
 pub(super) fn plan_reservations(
@@ -31,7 +29,8 @@ pub(super) fn plan_reservations(
     };
     let (current, claims) =
         (port_reservations(own_service), find_port_claims(services, &[], &|ip| node_addresses.contains(&ip)));
-    let is_controller = |service: &Service| classes.iter().any(|class| is_service_of_class(service, class));
+    let is_controller =
+        |service: &Service| classes.iter().any(|class| is_service_of_controller(&service.metadata, class));
     let reserve = |port: u16| {
         let wanting = services.iter().filter(|service| wants_port(service, port, node_addresses));
         let controllers = wanting.filter(|service| !is_ingress_service(service) && is_controller(service));
@@ -53,14 +52,6 @@ fn wants_port(service: &Service, port: u16, node_addresses: &[IpAddr]) -> bool {
     ports.any(|wanted| {
         wanted.port == i32::from(port) && wanted.protocol.as_deref().is_none_or(|name| name == "TCP")
     }) && (addresses.clone().next().is_none() || addresses.any(is_of_node))
-}
-
-/// The charts of ingress controllers give their Service and their class the same name label.
-fn is_service_of_class(service: &Service, class: &IngressClass) -> bool {
-    let name = class.labels().get(NAME_LABEL).or(class.metadata.name.as_ref());
-    let namespace = class.annotations().get(RELEASE_NAMESPACE_ANNOTATION);
-    service.labels().get(NAME_LABEL) == name
-        && namespace.is_none_or(|namespace| service.metadata.namespace.as_ref() == Some(namespace))
 }
 
 pub(super) async fn write_reservations(
@@ -90,6 +81,8 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+
+    const NAME_LABEL: &str = "app.kubernetes.io/name";
 
     fn balancer(name: &str, address: Option<&str>) -> Value {
         json!({"metadata": {"namespace": "apps", "name": name, "labels": {NAME_LABEL: name}},

@@ -78,7 +78,12 @@ impl LimitedProxy {
         let trusted = vec!["127.0.0.1/32".parse().unwrap()];
         let mut proxy = TestProxy::prepare_with_trusted_proxies(objects, ports, trusted);
         proxy.listeners.budget = MemoryBudget::new(limits, proxy.handler.trusted_proxies.clone());
-        proxy.handler.home_network.write().networks.insert("::/0".parse().unwrap());
+        proxy
+            .handler
+            .home_network
+            .write()
+            .networks
+            .extend(["::/0", "0.0.0.0/0"].map(|all| all.parse::<ipnet::IpNet>().unwrap()));
         proxy.open_ports();
         Self { proxy, open_requests, answer_polls }
     }
