@@ -38,9 +38,9 @@ const SHORT_TIMEOUTS: ClientLimits =
     ClientLimits { total_bytes: 40 << 20, stall_timeout: SOON, shortage_stall_timeout: SOON, ..LIMITS };
 static PART: [u8; 16 << 10] = [7; 16 << 10];
 
-/// A proxy that trusts 127.0.0.1. The hosts `web` and `grpc` have the same application, with HTTP/1 and HTTP/2. It reads
-/// the request, and sends as many parts as the path says. `/poll` waits for `answer_polls`. The host `echo` upgrades
-/// the connection and returns all data. The host `single` is like `web`, but allows each client one request at a time.
+/// A proxy that trusts 127.0.0.1. The hosts `web.test` and `grpc.test` have the same application, with HTTP/1 and HTTP/2.
+/// It reads the request, and sends as many parts as the path says. `/poll` waits for `answer_polls`. `echo.test` upgrades
+/// the connection and returns all data. `single.test` is like `web.test`, but allows each client one request at a time.
 struct LimitedProxy {
     proxy: TestProxy,
     /// Has a receiver for each request that the application still works on.
@@ -69,21 +69,15 @@ impl LimitedProxy {
         })
         .await;
         let ingresses = vec![
-            ingress("web", &[], &[("web", "Prefix", "/", "web"), ("echo", "Prefix", "/", "echo")]),
-            ingress("grpc", &[("backend-protocol", "GRPC")], &[("grpc", "Prefix", "/", "web")]),
-            ingress("single", &[("limit-connections", "1")], &[("single", "Prefix", "/", "web")]),
+            ingress("web", &[], &[("web.test", "Prefix", "/", "web"), ("echo.test", "Prefix", "/", "echo")]),
+            ingress("grpc", &[("backend-protocol", "GRPC")], &[("grpc.test", "Prefix", "/", "web")]),
+            ingress("single", &[("limit-connections", "1")], &[("single.test", "Prefix", "/", "web")]),
         ];
         let objects = [ingresses, service("web", &[port]), service("echo", &[start_echo().await])].concat();
         let ports = IngressPorts { http: free_port(), https: free_port() };
         let trusted = vec!["127.0.0.1/32".parse().unwrap()];
         let mut proxy = TestProxy::prepare_with_trusted_proxies(objects, ports, trusted);
         proxy.listeners.budget = MemoryBudget::new(limits, proxy.handler.trusted_proxies.clone());
-        proxy
-            .handler
-            .home_network
-            .write()
-            .networks
-            .extend(["::/0", "0.0.0.0/0"].map(|all| all.parse::<ipnet::IpNet>().unwrap()));
         proxy.open_ports();
         Self { proxy, open_requests, answer_polls }
     }
@@ -108,7 +102,8 @@ impl LimitedProxy {
     }
 
     async fn upgrade(&self) -> TcpStream {
-        let request = "GET / HTTP/1.1\r\nhost: echo\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        let request =
+            "GET / HTTP/1.1\r\nhost: echo.test\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
         let mut stream = self.connect(Some("192.0.2.1"), request).await;
         read_header(&mut stream).await;
         stream
@@ -116,7 +111,7 @@ impl LimitedProxy {
 
     /// Returns when the proxy has ended a new upload that pauses. So earlier transfers have passed the same timeout.
     async fn wait_for_stall_timeout(&self) {
-        let request = "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx";
+        let request = "POST /0 HTTP/1.1\r\nhost: web.test\r\ncontent-length: 9\r\n\r\nx";
         assert_eq!(self.connect(Some("192.0.2.9"), request).await.read(&mut [0]).await.unwrap_or(0), 0);
     }
 
@@ -184,7 +179,7 @@ async fn unread_downloads_are_limited_for_each_client() {
             let sender = proxy.connect_http2(uses_proxy_protocol.then_some(client)).await;
             let mut requests = Vec::new();
             for _ in 0..50 {
-                requests.push(get(&sender, client, &format!("http://{host}/100000")).await);
+                requests.push(get(&sender, client, &format!("http://{host}.test/100000")).await);
             }
             responses.extend(join_all(requests).await.into_iter().map(Result::unwrap));
         }
@@ -193,7 +188,7 @@ async fn unread_downloads_are_limited_for_each_client() {
         assert!((10..50).contains(&served) && served + refused == 150, "{host}: {served} and {refused}");
         let other = "2001:db8:0:1::1";
         let sender = proxy.connect_http2(uses_proxy_protocol.then_some(other)).await;
-        let requests = join_all((0..5).map(|_| get(&sender, other, "http://web/2"))).await;
+        let requests = join_all((0..5).map(|_| get(&sender, other, "http://web.test/2"))).await;
         for length in join_all(requests.into_iter().map(download)).await {
             assert_eq!(length.unwrap(), 2 * PART.len());
         }
@@ -208,7 +203,7 @@ async fn requests_wait_until_their_client_has_room() {
     for _ in 0..2 {
         let sender = proxy.connect_http2(Some("192.0.2.1")).await;
         for _ in 0..25 {
-            downloads.push(download(get(&sender, "", "http://web/8").await));
+            downloads.push(download(get(&sender, "", "http://web.test/8").await));
         }
     }
     within_a_minute(async {
@@ -226,8 +221,9 @@ async fn paused_downloads_continue() {
     let client = Some("192.0.2.1");
     within_a_minute(async {
         let sender = proxy.connect_http2(client).await;
-        let streams = [get(&sender, "", "http://web/500").await, get(&sender, "", "http://grpc/500").await];
-        let mut http1 = proxy.connect(client, "GET /500 HTTP/1.0\r\nhost: single\r\n\r\n").await;
+        let streams =
+            [get(&sender, "", "http://web.test/500").await, get(&sender, "", "http://grpc.test/500").await];
+        let mut http1 = proxy.connect(client, "GET /500 HTTP/1.0\r\nhost: single.test\r\n\r\n").await;
         read_header(&mut http1).await;
         for _ in 0..3 {
             proxy.wait_for_stall_timeout().await;
@@ -245,10 +241,10 @@ async fn paused_download_ends_when_the_limit_of_its_route_refuses_a_request() {
     let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
     within_a_minute(async {
         let mut paused =
-            proxy.connect(Some("192.0.2.1"), "GET /100000 HTTP/1.1\r\nhost: single\r\n\r\n").await;
+            proxy.connect(Some("192.0.2.1"), "GET /100000 HTTP/1.1\r\nhost: single.test\r\n\r\n").await;
         assert!(read_header(&mut paused).await.starts_with("HTTP/1.1 200"));
         let sender = proxy.connect_http2(Some("192.0.2.1")).await;
-        while get(&sender, "", "http://single/0").await.await.unwrap().status() != StatusCode::OK {
+        while get(&sender, "", "http://single.test/0").await.await.unwrap().status() != StatusCode::OK {
             sleep(Duration::from_millis(20)).await;
         }
         paused.ready(Interest::ERROR).await.unwrap();
@@ -261,7 +257,7 @@ async fn paused_downloads_leave_streams_of_an_endpoint_to_others() {
     let proxy = LimitedProxy::start(SHORT_TIMEOUTS).await;
     within_a_minute(async {
         let sender = proxy.connect_http2(Some("192.0.2.1")).await;
-        let _paused = get(&sender, "", "http://grpc/100000").await.await.unwrap();
+        let _paused = get(&sender, "", "http://grpc.test/100000").await.await.unwrap();
         let _other_requests = vec![proxy.proxy.listeners.budget.endpoint_stream.clone(); 99];
         proxy.open_requests.closed().await;
     })
@@ -280,15 +276,15 @@ async fn stalled_transfers_end_and_silent_ones_continue_while_memory_is_scarce()
     let client = Some("192.0.2.1");
     within_a_minute(async {
         let mut idle_websocket = proxy.upgrade().await;
-        let mut long_poll = proxy.connect(client, "GET /poll HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let mut long_poll = proxy.connect(client, "GET /poll HTTP/1.1\r\nhost: web.test\r\n\r\n").await;
         let mut sender = proxy.connect_http2(client).await;
-        let call = Request::post("http://grpc/0").body(()).unwrap();
+        let call = Request::post("http://grpc.test/0").body(()).unwrap();
         let (grpc_response, mut grpc_stream) = sender.send_request(call, false).unwrap();
 
-        let unread_stream = get(&sender, "", "http://web/100000").await;
-        let unread = proxy.connect(client, "GET /100000 HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let unread_stream = get(&sender, "", "http://web.test/100000").await;
+        let unread = proxy.connect(client, "GET /100000 HTTP/1.1\r\nhost: web.test\r\n\r\n").await;
         let mut upload =
-            proxy.connect(client, "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx").await;
+            proxy.connect(client, "POST /0 HTTP/1.1\r\nhost: web.test\r\ncontent-length: 9\r\n\r\nx").await;
         let mut unread_websocket = proxy.upgrade().await;
         let budget = &proxy.proxy.listeners.budget;
         let mut other_clients = budget.empty_charge(budget.client_key([192, 0, 2, 2].into()));
@@ -317,9 +313,10 @@ async fn stalled_transfers_end_and_silent_ones_continue_while_memory_is_scarce()
 async fn stalled_connections_make_room_in_a_shortage() {
     let proxy = LimitedProxy::start(ClientLimits { shortage_stall_timeout: SOON, ..LIMITS }).await;
     within_a_minute(async {
-        let mut long_poll = proxy.connect(Some("192.0.2.1"), "GET /poll HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let mut long_poll =
+            proxy.connect(Some("192.0.2.1"), "GET /poll HTTP/1.1\r\nhost: web.test\r\n\r\n").await;
         let sender = proxy.connect_http2(Some("192.0.2.1")).await;
-        let requests = join_all((0..60).map(|_| get(&sender, "", "http://web/100000"))).await;
+        let requests = join_all((0..60).map(|_| get(&sender, "", "http://web.test/100000"))).await;
         assert!(join_all(requests).await.iter().any(Result::is_err), "the connection is closed");
         proxy.wait_for_used_bytes(|bytes| bytes < 100 << 10).await;
         proxy.answer_polls.cancel();
@@ -345,10 +342,10 @@ async fn incomplete_headers_are_charged() {
 async fn downloads_stay_complete_when_their_buffers_grow() {
     let proxy = LimitedProxy::start(LIMITS).await;
     let sender = proxy.connect_http2(Some("192.0.2.1")).await;
-    for url in ["http://web/300", "http://grpc/300"] {
+    for url in ["http://web.test/300", "http://grpc.test/300"] {
         assert_eq!(download(get(&sender, "", url).await).await.unwrap(), 300 * PART.len());
     }
-    assert_eq!(proxy.proxy.get("web", "/300").await.body.len(), 300 * PART.len());
+    assert_eq!(proxy.proxy.get("web.test", "/300").await.body.len(), 300 * PART.len());
 }
 
 /// Starts an application that answers when it has `parallel` requests. Returns its port and its number of connections.
