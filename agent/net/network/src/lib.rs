@@ -338,8 +338,7 @@ impl NodeNetwork {
 
     /// Removes the routes to other nodes from before a restart, unless they are encrypted.
     pub async fn remove_unencrypted_routes(&self, boundary: ClusterBoundary) -> Result<(), NetworkError> {
-        if let Some(link) =
-            kernel::links::find_link(&self.handle, routing::wireguard::WIREGUARD_INTERFACE).await?
+        if let Some(link) = kernel::links::find_link(&self.handle, kernel::links::WIREGUARD_INTERFACE).await?
         {
             let routes = routing::routes::list_routes(&self.handle, AddressFamily::Inet).await?;
             if routes.iter().any(|route| route.attributes.contains(&RouteAttribute::Oif(link.header.index))) {

@@ -10,8 +10,7 @@ use rtnetlink::Handle;
 use tokio::time::{sleep, timeout};
 
 use crate::filtering::nft::{RulesetNotifications, wait_for_ruleset_change};
-use crate::kernel::links::{self, INTERFACE_PREFIX};
-use crate::routing::wireguard::WIREGUARD_INTERFACE;
+use crate::kernel::links::{self, INTERFACE_PREFIX, WIREGUARD_INTERFACE};
 
 const INPUT_CHAIN: &str = "INPUT";
 const FORWARD_CHAIN: &str = "FORWARD";

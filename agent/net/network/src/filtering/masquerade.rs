@@ -28,8 +28,7 @@ use crate::NetworkError;
 use crate::filtering::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
 };
-use crate::kernel::links::INTERFACE_PREFIX;
-use crate::routing::wireguard::WIREGUARD_INTERFACE;
+use crate::kernel::links::{INTERFACE_PREFIX, WIREGUARD_INTERFACE};
 
 const TABLE_NAME: &str = "bramble";
 const MASQUERADE_CHAIN: &str = "postrouting";

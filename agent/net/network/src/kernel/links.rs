@@ -26,6 +26,7 @@ pub struct NodeIpv6Addresses {
 
 /// All interfaces of this crate on the host have names with this prefix. In those of pods, a hash follows.
 pub(crate) const INTERFACE_PREFIX: &str = sys::CLUSTER_INTERFACE_PREFIX;
+pub(crate) const WIREGUARD_INTERFACE: &str = "bramble.wg";
 pub(crate) const IP_FORWARD_SYSCTL: &str = "net/ipv4/ip_forward";
 /// The kernel's limit for interface names, without the terminating zero.
 pub(crate) const INTERFACE_NAME_LEN: usize = 15;

@@ -20,10 +20,9 @@ use rtnetlink::{Handle, LinkUnspec, LinkWireguard};
 
 use crate::error::{NetlinkContext, has_errno};
 use crate::kernel::generic_netlink::GenericNetlink;
-use crate::kernel::links;
+use crate::kernel::links::{self, WIREGUARD_INTERFACE};
 use crate::{NetworkConfig, NetworkError, ipv6};
 
-pub(crate) const WIREGUARD_INTERFACE: &str = "bramble.wg";
 /// The UDP port of all nodes. WireGuard's usual port 51820 is left to the VPNs of users.
 pub const WIREGUARD_PORT: u16 = 8474;
 /// Starts the handshakes without any traffic of pods, and keeps the state in a firewall between the nodes.
