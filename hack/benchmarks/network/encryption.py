@@ -39,7 +39,7 @@ def time_requests(client: str, url: str) -> list[float]:
     return [float(word) for word in lab.run_on_node(1, "kubectl", "exec", client, "--", *curl).split()]
 
 
-def measure_encryption(args: argparse.Namespace) -> str:
+def measure_encryption(args: argparse.Namespace) -> tuple[str, list[str]]:
     """A pod downloads from a pod of another node, with and without WireGuard in turns. Both nodes share the processors of one
     machine, and no cable limits the rate. Each round starts new pods, so that they have the MTU of their mode."""
     comparison = Comparison(UNENCRYPTED)
@@ -54,4 +54,4 @@ def measure_encryption(args: argparse.Namespace) -> str:
                 comparison.add("request on a new connection, ms", side, small_times[REQUESTS // 2] * 1000)
                 comparison.add("download, MiB/s", side, FILE_MIB / time_requests(client, f"http://{address}/large")[0])
                 lab.run_on_node(1, "kubectl", "delete", "pod", client, server)
-    return comparison.format_table()
+    return comparison.format_table(), []
