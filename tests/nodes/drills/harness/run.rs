@@ -20,9 +20,10 @@ const SETTLING_TIME: Duration = Duration::from_secs(20);
 /// On the cluster's clock. It is longer than any delay between the absence of a problem and the message about its end.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
 
-/// The lab has no internet, and its nodes share the hardware of this machine. No owner in a drill can change that.
-/// Most drills also have no target for backups.
-pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 5] = [
+/// The lab has no internet, and its nodes share the hardware and kernel of this machine. No owner in a drill can change
+/// that. Most drills also have no target for backups.
+pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 6] = [
+    ProblemKind::EncryptionWaits,
     ProblemKind::VolumesUnprotected,
     ProblemKind::NoTimeServer,
     ProblemKind::OutsideNamesFail,
