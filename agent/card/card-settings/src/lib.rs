@@ -159,17 +159,19 @@ fn read_settings(
     // An empty token of a node that is not a worker is ignored. It remains from an earlier worker role: first
     // boot blanked it.
     let token_value =
-        root.read_string(diagnostics, "token").filter(|token| is_worker || !token.value.is_empty());
+        root.read_secret_string(diagnostics, "token").filter(|token| is_worker || !token.value.is_empty());
     let token_value = token_value.map(|token| diagnostics.record_secret(token));
     settings.token = token_value.and_then(|value| read_token(diagnostics, value, is_worker));
-    let secret =
-        root.read_string(diagnostics, "cluster_secret").map(|secret| diagnostics.record_secret(secret));
+    let secret = root
+        .read_secret_string(diagnostics, "cluster_secret")
+        .map(|secret| diagnostics.record_secret(secret));
     settings.cluster_secret = secret.and_then(|secret| read_cluster_secret(diagnostics, secret));
     settings.ssh_keys = root
         .read_table(diagnostics, "ssh")
         .map(|table| read_ssh_keys(diagnostics, table))
         .unwrap_or_default();
-    settings.wifi = root.read_table(diagnostics, "wifi").and_then(|table| read_wifi(diagnostics, table));
+    settings.wifi =
+        root.read_table_with_secrets(diagnostics, "wifi").and_then(|table| read_wifi(diagnostics, table));
     settings.network =
         root.read_table(diagnostics, "network").and_then(|table| read_network(diagnostics, table));
     settings.labels = root
@@ -177,7 +179,7 @@ fn read_settings(
         .map(|table| read_labels(diagnostics, &table))
         .unwrap_or_default();
     settings.registries = root
-        .read_table(diagnostics, "registries")
+        .read_table_with_secrets(diagnostics, "registries")
         .map(|table| read_registries(diagnostics, &table))
         .unwrap_or_default();
     settings.hardware = root

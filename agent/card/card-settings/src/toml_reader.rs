@@ -13,6 +13,9 @@ use toml::de::{DeTable, DeValue};
 use crate::text_decoding::is_typographic;
 use crate::{NodeSettings, ParsedSettings};
 
+/// All valid keys differ by more edits from the keys of secrets.
+const MAX_TYPOS: usize = 2;
+
 /// A problem in a settings file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SettingsProblem {
@@ -171,6 +174,36 @@ impl<'a, 't> TableReader<'a, 't> {
         key: &'static str,
     ) -> Option<SettingValue<String>> {
         self.read_known_key(diagnostics, key, "a text in quotes", |value| value.as_str().map(str::to_owned))
+    }
+
+    /// Like [`Self::read_string`], but also finds a misspelt key, so that its secret can leave the file.
+    pub fn read_secret_string(
+        &mut self,
+        diagnostics: &mut Diagnostics<'_>,
+        key: &'static str,
+    ) -> Option<SettingValue<String>> {
+        let typed_key = self.find_spelling(key)?;
+        let secret = self.read_string_of_user_key(diagnostics, typed_key)?;
+        Some(SettingValue { field: self.full_key(key), ..secret })
+    }
+
+    /// Like [`Self::read_table`], but also finds a misspelt key, so that the table's secrets can leave the file.
+    pub fn read_table_with_secrets(
+        &mut self,
+        diagnostics: &mut Diagnostics<'_>,
+        key: &'static str,
+    ) -> Option<Self> {
+        let typed_key = self.find_spelling(key)?;
+        let table = self.read_table_of_user_key(diagnostics, typed_key)?;
+        Some(Self { name: self.full_key(key), ..table })
+    }
+
+    /// Returns the key as the file spells it. [`Self::report_unknown_keys`] still reports a misspelt one.
+    fn find_spelling(&mut self, key: &'static str) -> Option<&'a str> {
+        self.known_keys.push(key);
+        let typos = |typed: &str| strsim::damerau_levenshtein(key, &typed.to_lowercase());
+        let typed_keys = self.table.keys().map(|typed| typed.get_ref().as_ref());
+        typed_keys.filter(|typed| typos(typed) <= MAX_TYPOS).min_by_key(|typed| (*typed != key, typos(typed)))
     }
 
     /// Reads a string whose key is up to the user, such as a label.

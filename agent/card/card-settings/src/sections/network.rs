@@ -30,7 +30,7 @@ pub struct NetworkSettings {
 pub fn read_wifi(diagnostics: &mut Diagnostics<'_>, mut table: TableReader<'_, '_>) -> Option<WifiSettings> {
     let (country, ssid) = (table.read_string(diagnostics, "country"), table.read_string(diagnostics, "ssid"));
     let password =
-        table.read_string(diagnostics, "password").map(|password| diagnostics.record_secret(password));
+        table.read_secret_string(diagnostics, "password").map(|password| diagnostics.record_secret(password));
     let required = [("country", &country), ("ssid", &ssid), ("password", &password)];
     for (key, value) in required {
         if value.is_none() && !table.has_key(key) {

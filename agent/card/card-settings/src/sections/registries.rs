@@ -49,7 +49,7 @@ pub fn read_registries(
         let insecure_skip_verify = registry_table.read_bool(diagnostics, "insecure_skip_verify");
         let username = registry_table.read_string(diagnostics, "username");
         let password = registry_table
-            .read_string(diagnostics, "password")
+            .read_secret_string(diagnostics, "password")
             .map(|password| diagnostics.record_secret(password));
         if username.is_none()
             && let Some(password) = &password

@@ -54,7 +54,7 @@ pub fn report_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSett
     let note = match move_secrets(boot, root, text) {
         Ok(()) => {
             "The node has removed the passwords and secrets from the file, and keeps them for the corrected \
-                   file. A secret with a misspelt key or without quotes is still in the file."
+                   file. A secret with an unknown key or without quotes is still in the file."
                 .to_owned()
         }
         Err(error) => format!("The card still holds passwords and secrets: {error:#}"),

@@ -58,6 +58,18 @@ fn secrets_leave_a_file_with_a_mistake_and_apply_after_the_correction() {
 }
 
 #[test]
+fn secrets_leave_a_file_in_which_their_key_is_misspelt() {
+    for (key, typed_key) in [("password", "pasword"), ("password", "Passwd"), ("[wifi]", "[Wi-Fi]")] {
+        let card = card_with_accounts(&WIFI.replace(key, typed_key));
+        assert!(card.run_first_boot().unwrap_err().to_string().contains("is not a valid key"));
+        assert!(!card.read_text("boot/bramble.toml").contains("horse"), "{typed_key}");
+        assert!(!card.exists("root/etc/bramble/wifi.conf"));
+        correct_file(&card, typed_key, key);
+        assert!(card.read_text("root/etc/bramble/wifi.conf").contains("correct horse"), "{typed_key}");
+    }
+}
+
+#[test]
 fn member_applies_the_new_password_of_a_corrected_file() {
     let card = card_with_accounts(WIFI);
     card.join_cluster();
