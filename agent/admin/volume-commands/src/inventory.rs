@@ -74,12 +74,10 @@ pub(super) fn is_former_copy(
 pub async fn list_volumes(client: &ApiClient) -> Result<Vec<ClaimedVolume>> {
     let objects = ResourceApi::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
     let parse = |object: PersistentVolume| {
-        let reference = object.spec.as_ref()?.claim_ref.clone().unwrap_or_default();
-        let claim = ClaimName {
-            namespace: reference.namespace.unwrap_or_default(),
-            name: reference.name.unwrap_or_default(),
-        };
-        Some(ClaimedVolume { claim, volume: LocalVolume::parse(&object)?, object })
+        let volume = LocalVolume::parse(&object)?;
+        let (namespace, name) = volume.claim.split_once('/').unwrap_or_default();
+        let claim = ClaimName { namespace: namespace.to_owned(), name: name.to_owned() };
+        Some(ClaimedVolume { claim, volume, object })
     };
     let mut volumes: Vec<ClaimedVolume> =
         objects.context("cannot list the volumes")?.into_iter().filter_map(parse).collect();

@@ -8,6 +8,7 @@ use k8s_openapi::jiff::Timestamp;
 use resources::rules::storage::{
     EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION, is_local_provisioner, storage_bytes,
 };
+use resources::validation::names::validate_dns_subdomain;
 
 use crate::settings::{
     COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, DEFAULT_COPY_INTERVAL_ANNOTATION,
@@ -56,7 +57,8 @@ pub fn is_reclaimed(volume: &PersistentVolume) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalVolume {
     pub name: String,
-    /// `NAMESPACE/NAME`, or empty.
+    /// `NAMESPACE/NAME`, or empty. The API accepts any text in a `claimRef`, but this has only valid names, which are safe
+    /// in a printed command.
     pub claim: String,
     pub path: PathBuf,
     pub placement: VolumePlacement,
@@ -98,6 +100,8 @@ impl LocalVolume {
         let transfer = value(TRANSFER_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
         let claim =
             spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_ref().zip(claim.name.as_ref()));
+        let is_name = |name: &str| validate_dns_subdomain(name).is_empty();
+        let claim = claim.filter(|(namespace, name)| is_name(namespace) && is_name(name));
         let duration = |name| parse_duration(annotation(name)).ok().flatten();
         let (interval, default_interval) =
             (duration(COPY_INTERVAL_ANNOTATION), duration(DEFAULT_COPY_INTERVAL_ANNOTATION));
@@ -201,18 +205,25 @@ mod tests {
 
     use super::*;
 
+    fn parse_volume(transfer: &str, claim_name: &str) -> LocalVolume {
+        let annotations = json!({PROVISIONED_BY_ANNOTATION: "rancher.io/local-path", EPOCH_ANNOTATION: "9",
+            TRANSFER_ANNOTATION: transfer});
+        let term = json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["b"]}]});
+        let spec = json!({"local": {"path": "/v"}, "claimRef": {"namespace": "home", "name": claim_name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        let object = json!({"metadata": {"name": "pvc-1", "annotations": annotations}, "spec": spec});
+        LocalVolume::parse(&from_value(object).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn reference_that_no_claim_can_match_names_no_claim() {
+        assert_eq!(parse_volume("", "db.data-0").claim, "home/db.data-0");
+        assert_eq!(parse_volume("", "$(reboot)").claim, "");
+    }
+
     #[test]
     fn transfers_of_f4480a1e_are_understood() {
-        let parse = |transfer: &str| {
-            let annotations = json!({PROVISIONED_BY_ANNOTATION: "rancher.io/local-path", EPOCH_ANNOTATION: "9",
-                TRANSFER_ANNOTATION: transfer});
-            let term =
-                json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["b"]}]});
-            let spec =
-                json!({"local": {"path": "/v"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-            let object = json!({"metadata": {"name": "pvc-1", "annotations": annotations}, "spec": spec});
-            LocalVolume::parse(&from_value(object).unwrap()).unwrap()
-        };
+        let parse = |transfer: &str| parse_volume(transfer, "db");
         let moved = parse(r#"{"id":"1","step":"Activate","node":"b","movedFrom":{"node":"a","epoch":3}}"#);
         let part = moved.unconfirmed_move().unwrap();
         assert_eq!((part.from.node.as_str(), part.epoch, &part.history), ("a", 9, &None));
