@@ -66,6 +66,10 @@ fn chromium_trusts_the_home_ca_only_for_home_names() {
     let sign_in =
         format!("{curl} -i --cacert ca.crt -d token={} https://bramble.local:8080/login", token.trim());
     assert!(on_device(&sign_in).contains("; Secure"));
+    let output = cluster.run(1, "kube-config sign-in");
+    let link = output.lines().last().unwrap_or_default();
+    assert!(link.starts_with("https://node1.local:8080/login/"), "{output}");
+    assert!(on_device(&format!("{curl} -i --cacert ca.crt {link}")).contains("; Secure"));
 
     let secret = cluster.api::<Secret>().in_namespace("kube-system").get("bramble-home-ca");
     let key = &secret.data.as_ref().expect("the Secret has data")["ca.key"];

@@ -148,6 +148,16 @@ fn check_encryption(cluster: &TestCluster) {
         let annotations = nodes.iter().flat_map(|node| &node.metadata.annotations);
         !annotations.flatten().any(|(key, value)| key.contains("wireguard") || value.contains("wireguard"))
     });
+    if !has_wireguard {
+        cluster.run(2, "kube-config disable-node --yes --force");
+        edit_config("1i encrypt_pod_traffic = true");
+        cluster.wait_for_success(1, "kubectl get node node1 -o yaml | grep encrypt-pod-traffic");
+        let join = "kube-config enable-worker 100.64.0.1";
+        let error = cluster.expect_failure(2, join);
+        assert!(error.contains("lacks WireGuard") && error.contains("podNetwork.encryption"), "{error}");
+        edit_config("/encrypt_pod_traffic/d");
+        cluster.wait_for_success(2, join);
+    }
 }
 
 /// Node 1 has its address from `--address`, and node 2 from the route to node 1.
