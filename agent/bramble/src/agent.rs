@@ -37,8 +37,8 @@ use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMemb
 use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::pki::{self, CertificateAndKey};
-use machine_monitor::NodeFault;
 use parking_lot::RwLock;
+use problem_kinds::NodeFault;
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;

@@ -17,7 +17,6 @@ mod manifest_checker;
 mod names;
 mod networking;
 mod node;
-mod outcomes;
 mod ports;
 mod process;
 mod standalone_control_plane;

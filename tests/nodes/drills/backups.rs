@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind};
+use problem_kinds::{OwnerInput, PhysicalTask, ProblemKind};
 use serde_json::json;
 use tests::repository_root;
 

@@ -15,7 +15,7 @@ mod storage;
 mod updates;
 mod workloads;
 
-use machine_monitor::ProblemKind;
+use problem_kinds::ProblemKind;
 
 #[rustfmt::skip]
 const ALL_DRILLS: &[&[harness::Drill]] = &[

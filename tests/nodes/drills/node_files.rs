@@ -1,6 +1,6 @@
 //! Drills for the data directory of a node that has no other node to get its files from.
 
-use machine_monitor::OwnerInput;
+use problem_kinds::OwnerInput;
 
 use super::harness::{DrillCluster, DrillRun, drills};
 

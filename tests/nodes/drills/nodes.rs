@@ -1,6 +1,6 @@
 //! Nodes that are lost, drained, removed or full, and clusters without a leader.
 
-use machine_monitor::{OwnerInput, ProblemKind};
+use problem_kinds::{OwnerInput, ProblemKind};
 use serde_json::json;
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};

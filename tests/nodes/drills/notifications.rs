@@ -1,7 +1,7 @@
 //! Faults of the notifications themselves, muting and the history.
 
 use agent_socket::HistoryEntryKind;
-use machine_monitor::{OwnerInput, ProblemKind};
+use problem_kinds::{OwnerInput, ProblemKind};
 
 use super::harness::{DrillCluster, DrillRun, drills};
 

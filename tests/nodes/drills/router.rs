@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind};
+use problem_kinds::{OwnerInput, PhysicalTask, ProblemKind};
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 

@@ -1,6 +1,6 @@
 //! Drills for an owner's slips with settings and with `kubectl delete`.
 
-use machine_monitor::ProblemKind;
+use problem_kinds::ProblemKind;
 use serde_json::json;
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};

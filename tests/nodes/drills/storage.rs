@@ -2,7 +2,7 @@
 
 use api_client::node::failed_self_test;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use machine_monitor::{OwnerInput, ProblemKind};
+use problem_kinds::{OwnerInput, ProblemKind};
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
 use crate::state::settings::start_backup_server;

@@ -8,7 +8,7 @@ mod fake;
 
 use fake::{FakeApi, WATCH_COUNT, event_object, node_object, pod_object, test_config, test_raft_status};
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use serde_json::{Value, json};
 use std::time::Duration;
 

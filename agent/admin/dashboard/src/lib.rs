@@ -7,10 +7,7 @@
 //!                                                 └─ 500 ms ──▶ rendered sections ──▶ /events, all viewers
 //! ```
 //!
-//! The crate `problems` has the rows, and the rules that find problems in them.
-//!
-//! The crate is an ordinary Kubernetes client with the permissions of its node. `ClusterCache` lists the kinds that it
-//! reads. It watches them only while a user views the pages and for 75 s after, so that idle nodes have no load.
+//! The crate only displays: `problem-finder` watches the objects, and `problems` has their rows and the rules.
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
 //! cannot leak them.
 //!
@@ -33,15 +30,11 @@ mod pages;
 mod status;
 mod web;
 
-pub use data::machines::MachineReportSource;
-pub use data::problem_finder::{ClusterObservation, ProblemFinder};
-pub use data::usage::UsageSource;
-pub use problems::usage::{MountedClaimUsage, NodeUsageReport};
 pub use web::sessions::SessionStore;
 
 use api_client::ApiClient;
 use certificate_rules::PublishedCertificates;
-use cluster::raft_status::RaftStatus;
+use problem_finder::ProblemFinder;
 use prometheus_text::MetricsText;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -79,13 +72,9 @@ pub type AppendMetrics = Arc<dyn Fn(&mut MetricsText) + Send + Sync>;
 /// Where the pages get their data from.
 #[derive(Clone)]
 pub struct DashboardSources {
-    /// Accesses the API as this node.
-    pub client: ApiClient,
+    pub problems: ProblemFinder,
     /// Accesses the API without an identity. Requests through it have the token of a user.
     pub anonymous_client: ApiClient,
-    pub raft: watch::Receiver<RaftStatus>,
-    pub machine_reports: Arc<dyn MachineReportSource>,
-    pub usage: Arc<dyn UsageSource>,
     pub append_component_metrics: AppendMetrics,
 }
 
@@ -106,37 +95,26 @@ pub struct VisitorAddress(pub IpAddr);
 #[derive(Clone)]
 pub struct ConfiguredHostNames(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
-/// The status pages, and their list of problems for the other parts of the agent.
 pub struct StatusPages {
     /// Serves `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/raft`, `/certificates`, `/login`, `/events`, `/api/status`, `/metrics` and
-    /// `/healthz`. Open event streams end when the sender of `raft` is dropped, so that a server can shut down gracefully.
+    /// `/healthz`. Open event streams end when the sender of the Raft status is dropped, so that a server can shut down gracefully.
     pub router: axum::Router,
-    pub problems: ProblemFinder,
     pub sessions: Arc<SessionStore>,
 }
 
 impl StatusPages {
     /// Must be called inside a Tokio runtime.
     pub fn new(config: DashboardConfig, sources: DashboardSources) -> Self {
-        let DashboardSources {
-            client,
-            anonymous_client,
-            raft,
-            machine_reports,
-            usage,
-            append_component_metrics,
-        } = sources;
-        let watcher =
-            data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports, usage.clone());
+        let DashboardSources { problems, anonymous_client, append_component_metrics } = sources;
         let sessions = Arc::new(SessionStore::default());
         let router = web::build_router(
             config,
             sessions.clone(),
-            watcher.clone(),
-            data::monitoring::MonitoringClient::new(usage),
+            data::page_data::PageData::new(problems.clone()),
+            data::monitoring::MonitoringClient::new(problems.usage),
             web::sign_in::TokenClient::new(anonymous_client),
             append_component_metrics,
         );
-        Self { router, problems: ProblemFinder(watcher), sessions }
+        Self { router, sessions }
     }
 }

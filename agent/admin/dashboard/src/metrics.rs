@@ -1,6 +1,6 @@
 //! The metrics of the agent's process, the cluster and Raft.
 
-use machine_monitor::ProblemSeverity;
+use problem_kinds::ProblemSeverity;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 
 use crate::status::DashboardStatus;

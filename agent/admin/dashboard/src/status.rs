@@ -21,11 +21,10 @@ use problems::cluster_cache::{ApiOutage, ClusterCache, RowCache};
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use problems::{EventIndex, MAX_PROBLEMS, collect_problems, explain_pod};
+use problems::{EventIndex, MAX_PROBLEMS, build_problem_list, collect_problems, explain_pod};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
-use crate::data::problem_list::build_problem_list;
 use crate::filter::RowFilter;
 use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};

@@ -9,8 +9,8 @@ pub(crate) mod sign_in;
 mod status_json;
 pub(crate) mod text_access;
 
-use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::monitoring::MonitoringClient;
+use crate::data::page_data::PageData;
 use crate::filter::RowFilter;
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect};
 use crate::pages::render::{PageTemplate, RaftPageTemplate};
@@ -37,14 +37,14 @@ const CONTENT_SECURITY_POLICY: &str =
 pub(crate) fn build_router(
     config: DashboardConfig,
     sessions: Arc<SessionStore>,
-    cluster_watcher: ClusterWatcher,
+    page_data: PageData,
     monitoring: MonitoringClient,
     token_client: TokenClient,
     append_component_metrics: AppendMetrics,
 ) -> Router {
     let state = HandlerState {
         config: Arc::new(config),
-        cluster_watcher,
+        page_data,
         monitoring: Arc::new(monitoring),
         token_client: Arc::new(token_client),
         sessions,
@@ -160,12 +160,12 @@ async fn get_page(
 }
 
 async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
-    let raft = sanitize_raft_status(&state.cluster_watcher.raft_status());
+    let raft = sanitize_raft_status(&state.page_data.raft_status());
     html_response(&RaftPageTemplate { config: &state.config, raft, is_signed_in: token.is_some() })
 }
 
 async fn get_status(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
-    state.cluster_watcher.wait_for_slow_reports().await;
+    state.page_data.wait_for_slow_reports().await;
     let filter = RowFilter { lists_each_job: true, ..RowFilter::default() };
     let status = state.status_for_user(filter, token.as_deref()).await;
     match status_json::to_reviewed_json(&status) {
@@ -188,7 +188,7 @@ async fn get_events(State(state): State<HandlerState>, request: Request) -> Resp
 async fn get_metrics(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
     let shows_version = state.token_client.allows(token.as_deref(), RequiredPermission::ReadMetrics).await;
     let version = if shows_version { state.config.version.as_str() } else { "" };
-    let view = state.cluster_watcher.status_with_machine(&state.config.node_name).await;
+    let view = state.page_data.status_with_machine(&state.config.node_name).await;
     let mut text = metrics::cluster_metrics(&view, metrics::ProcessUsage::read(), version);
     if let Some(machine) = view.machines.first() {
         machine.report.append_metrics(&mut text);

@@ -13,7 +13,7 @@ use futures::future::select_all;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use kube_core::{DynamicObject, ResourceExt};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use problem_kinds::{FaultRegistry, ObjectFault};
 use serde_json::json;
 use store::{Kv, Revision};
 use sys::Backoff;
@@ -87,7 +87,7 @@ pub struct SettingsController {
     pub kv: Arc<dyn Kv>,
     /// They are applied in this order.
     pub sections: Vec<Arc<dyn SettingsSection>>,
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
 }
 
 impl SettingsController {

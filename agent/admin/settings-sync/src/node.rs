@@ -11,8 +11,8 @@ use cluster_settings::{
     ANONYMOUS_FIELD, RECORD_NAME, SECRET_NAMESPACE, SettingValues, SettingsSpec, parse_settings_secret,
 };
 use k8s_openapi::api::core::v1::Secret;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
 use parking_lot::Mutex;
+use problem_kinds::{FaultRegistry, ObjectFault};
 use resources::rules::storage::VolumeDefaults;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -194,7 +194,7 @@ impl NodeSettings {
         client: ApiClient,
         cluster: ClusterIncarnation,
         node: String,
-        faults: ObjectFaultRegistry,
+        faults: FaultRegistry,
     ) {
         let settings = self.clone();
         let _finder = faults.add_finder(move || settings.list_faults(&node));

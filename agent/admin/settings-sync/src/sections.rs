@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{SettingsSection, SettingsSpec};
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use store::Revision;
 use sys::{doubled_delay, format_error_chain};
 use tokio::time::Instant;

@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use kube_core::params::DeleteParams;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use resources::str_at;
 use resources::validation::names::validate_dns_label;
 use serde::Serialize;

@@ -298,7 +298,7 @@ fn describe_problem(
             }
             false if !has_data && !has_backup && survey.silent_nodes.is_empty() => format!(
                 "the directory is missing on {node}: mount its disk, try `kube-config volume restore {claim}`, or start empty with `{}` there",
-                machine_monitor::RemedyCommand::new("mkdir -p -m 777").arg(volume.path.display())
+                problem_kinds::RemedyCommand::new("mkdir -p -m 777").arg(volume.path.display())
             ),
             false => format!("the directory is missing or outdated on {node}: {recover}"),
         });

@@ -7,7 +7,7 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use data_disk::UnsuitableFileSystem;
-use machine_monitor::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 
 use super::NodeAgent;
 use crate::networking::node_address::own_address;

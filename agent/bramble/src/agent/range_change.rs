@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::join::ClusterSettings;
 use cluster::range_change::RangeChange;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
+use problem_kinds::{FaultImpact, NodeFault, ProblemKind};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};

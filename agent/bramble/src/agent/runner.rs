@@ -10,9 +10,9 @@ use runtime::LibcontainerRuntime;
 use crate::agent::NodeAgent;
 use crate::agent::{admin_socket, data_gate};
 use crate::config::AgentConfig;
-use crate::outcomes::restarts::AgentRun;
 use crate::process;
 use crate::process::preconditions::{InstanceLock, create_private_directory, require_root};
+use detectors::AgentRun;
 
 /// Runs the agent until the process receives a signal to stop.
 pub async fn run_agent(config_path: &Path) -> Result<()> {

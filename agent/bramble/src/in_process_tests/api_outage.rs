@@ -47,7 +47,7 @@ impl KubeletConnector for NoKubelets {
 struct NoMachines;
 
 #[async_trait::async_trait]
-impl dashboard::MachineReportSource for NoMachines {
+impl problem_finder::MachineReportSource for NoMachines {
     fn node_names(&self) -> Vec<String> {
         Vec::new()
     }
@@ -58,8 +58,8 @@ impl dashboard::MachineReportSource for NoMachines {
 }
 
 #[async_trait::async_trait]
-impl dashboard::UsageSource for NoMachines {
-    async fn fetch_usage(&self, _: &str) -> Option<dashboard::NodeUsageReport> {
+impl problem_finder::UsageSource for NoMachines {
+    async fn fetch_usage(&self, _: &str) -> Option<problems::usage::NodeUsageReport> {
         None
     }
 
@@ -347,11 +347,12 @@ async fn recover_from_outage(sends_http_410: bool) {
         certificates: tokio::sync::watch::channel(None).1,
     };
     let sources = dashboard::DashboardSources {
-        client: remote.new_client(),
+        problems: problem_finder::ProblemFinder {
+            watcher: problem_finder::ClusterWatcher::new(remote.new_client(), status),
+            machine_reports: Arc::new(NoMachines),
+            usage: Arc::new(NoMachines),
+        },
         anonymous_client: remote.new_client(),
-        raft: status,
-        machine_reports: Arc::new(NoMachines),
-        usage: Arc::new(NoMachines),
         append_component_metrics: Arc::new(|_: &mut prometheus_text::MetricsText| {}),
     };
     let pages = dashboard::StatusPages::new(config, sources).router;

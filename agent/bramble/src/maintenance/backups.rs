@@ -21,13 +21,15 @@ use cluster::backup::StateBackup;
 use cluster::raft_status::RaftStatus;
 use kubelet::EvictionSignal;
 use local_volumes::{PeerStream, VolumeCopyService};
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
 use tokio::sync::watch;
 
-use super::store_waits::{run_while_leading, wait_for_change, wait_for_end_of_leadership};
 use crate::config::AgentConfig;
 use crate::node::cluster_images::registry_dir;
+use bramble_control_plane::leader::store_waits::{
+    run_while_leading, wait_for_change, wait_for_end_of_leadership,
+};
 
 pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     let eviction = config.eviction_config()?;
@@ -78,7 +80,7 @@ pub fn start_backups(
     });
     plane
         .task_spawner()
-        .spawn_until_shutdown(cluster.schedule_while_leading(service.clone(), plane.faults.objects.clone()));
+        .spawn_until_shutdown(cluster.schedule_while_leading(service.clone(), plane.faults.clone()));
     service
 }
 
@@ -97,7 +99,7 @@ impl ControlPlaneAccess {
         &self.administrator.cluster_keys.kv
     }
 
-    async fn schedule_while_leading(self, service: Arc<BackupService>, faults: ObjectFaultRegistry) {
+    async fn schedule_while_leading(self, service: Arc<BackupService>, faults: FaultRegistry) {
         let follow_schedule = || async {
             loop {
                 self.wait_for_settings(true).await;

@@ -7,7 +7,7 @@ use bramble_control_plane::ControlPlane;
 use bramble_control_plane::peers::node_client::system_user;
 use site_certificates::CertificateController;
 
-use super::store_waits::run_while_leading;
+use bramble_control_plane::leader::store_waits::run_while_leading;
 
 pub fn start_site_certificates(plane: &ControlPlane, data_dir: &Path) {
     let controller = CertificateController {
@@ -17,7 +17,7 @@ pub fn start_site_certificates(plane: &ControlPlane, data_dir: &Path) {
         members: plane.roster.subscribe(),
         cluster_host: dns::mdns::CLUSTER_HOSTNAME.trim_end_matches('.'),
         budget_file: data_dir.join("certificate-budgets.json"),
-        faults: plane.faults.objects.clone(),
+        faults: plane.faults.clone(),
     };
     let store_status = plane.store.status();
     plane

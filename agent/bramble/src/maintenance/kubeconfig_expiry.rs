@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::peers::node_client::system_user;
-use machine_monitor::ProblemKind;
+use problem_kinds::ProblemKind;
 use store::Kv;
 
-use super::store_waits::{run_while_leading, wait_for_change};
+use bramble_control_plane::leader::store_waits::{run_while_leading, wait_for_change};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A kubeconfig gets close to its expiry without an event.
@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub fn start_kubeconfig_expiry_check(plane: &ControlPlane) {
     let (client, store) = (plane.api_server.in_process_client(system_user()), plane.store.clone());
-    let faults = plane.task_spawner().faults.objects.clone();
+    let faults = plane.task_spawner().faults.clone();
     plane.task_spawner().spawn_until_shutdown(async move {
         let check = || async {
             let reporter =

@@ -17,7 +17,7 @@ use settings_sync::{
 };
 use tokio::time::timeout;
 
-use super::store_waits::run_while_leading;
+use bramble_control_plane::leader::store_waits::run_while_leading;
 
 /// The path on the kubelet's port.
 const REPORT_PATH: &str = "/machine/settings";
@@ -33,8 +33,7 @@ pub fn start_settings(
     cluster: ClusterIncarnation,
     sections: Vec<Arc<dyn SettingsSection>>,
 ) {
-    let (spawner, members, faults) =
-        (plane.task_spawner(), plane.members.clone(), plane.faults.objects.clone());
+    let (spawner, members, faults) = (plane.task_spawner(), plane.members.clone(), plane.faults.clone());
     let client = ApiClient::new(plane.client.clone());
     spawner.spawn_until_shutdown(settings.clone().follow(
         client,

@@ -14,20 +14,21 @@ use bramble_control_plane::recovery::state_backup::{StateFetcher, decode_backup}
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::system_clock::TIMESYNC_FLAG_FILE;
 use cluster::raft_status::RaftStatus;
-use dashboard::ProblemFinder;
 use jiff::Timestamp;
-use machine_monitor::{MachineReport, ObjectFaultRegistry};
+use machine_monitor::MachineReport;
+use problem_finder::ProblemFinder;
+use problem_kinds::FaultRegistry;
 use store::Kv;
 use tokio::sync::watch;
 use update_bundle::TrustedKeys;
 use upgrade::manual::direct_manual_upgrades;
 use upgrade::window::{
-    UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateResult, UpdateWindowError,
-    UpdateWindowRecord, failing_window_fault, invalid_record_fault, list_all_problems,
+    UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateWindowError, UpdateWindowRecord,
+    failing_window_fault, invalid_record_fault, list_all_problems,
 };
 
-use super::store_waits::{run_while_leading, wait_for_change};
 use crate::config::AgentConfig;
+use bramble_control_plane::leader::store_waits::{run_while_leading, wait_for_change};
 
 /// A step can fail briefly after a change of the leader.
 const STEP_FAULT_DELAY: Duration = Duration::from_secs(10 * 60);
@@ -39,7 +40,7 @@ pub struct UpdateWindowTask {
     pub access: AdministratorAccess,
     pub raft_status: watch::Receiver<RaftStatus>,
     pub problems: ProblemFinder,
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
     pub backups: Arc<BackupService>,
     pub state_fetcher: StateFetcher,
     pub state_copies: StateCopies,
@@ -49,10 +50,6 @@ fn read_record(kv: &dyn Kv) -> Result<UpdateWindowRecord, UpdateWindowError> {
     let record =
         kv.get(UPDATE_WINDOW_STORE_KEY).map(|stored| UpdateWindowRecord::from_stored_value(&stored.value));
     Ok(record.transpose()?.unwrap_or_default())
-}
-
-pub fn read_installed_update(kv: &dyn Kv) -> Option<UpdateResult> {
-    read_record(kv).ok()?.into_recent_success(Timestamp::now())
 }
 
 impl UpdateWindowTask {

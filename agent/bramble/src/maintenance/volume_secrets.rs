@@ -9,7 +9,7 @@ use store::{Kv, KvEvent, Revision};
 use tokio::time::sleep;
 use volume_commands::{delete_unneeded_secrets, sync_volume_secrets};
 
-use super::store_waits::{WATCH_RESTART_DELAY, run_while_leading, wait_for_change};
+use bramble_control_plane::leader::store_waits::{WATCH_RESTART_DELAY, run_while_leading, wait_for_change};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A node erases data without an event in the API, so the leader asks the nodes.

@@ -33,7 +33,7 @@ pub struct ClusterDns {
     pub roster: MemberRoster,
     pub watch_health: WatchHealth,
     pub metrics: Arc<DnsMetrics>,
-    pub faults: machine_monitor::ObjectFaultRegistry,
+    pub faults: problem_kinds::FaultRegistry,
 }
 
 impl ClusterDns {

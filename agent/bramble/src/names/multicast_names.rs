@@ -9,7 +9,7 @@ use cluster::join::ClusterSettings;
 use cluster::pki::{CLUSTER_LOCAL_NAME, LOCAL_DOMAIN};
 use dns::mdns::{MdnsPlan, TakenHosts, run_mdns_responder};
 use futures::future::join_all;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, PhysicalTask, ProblemKind, Remedy, UpdateImpact};
+use problem_kinds::{FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, Remedy, UpdateImpact};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -33,7 +33,7 @@ pub struct MulticastNames {
     pub site_hosts: watch::Receiver<Option<BTreeSet<String>>>,
     pub floating_addresses: FloatingAddresses,
     pub roster: MemberRoster,
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
 }
 
 impl MulticastNames {

@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use api_client::watch::ListWatch;
 use api_client::{ApiClient, ResourceApi, WatchProgress};
-use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::peers::prioritized_runtime::start_prioritized_runtime;
 use bramble_control_plane::state::member_roster::MemberRoster;
 use cluster::raft_status::RaftStatus;
 use floating_address::{AddressError, AddressPlan, AddressStatuses, ElectionConfig, Suitability};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Namespace;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind};
 use proxy::LoadBalancerAddresses;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
 use serde::{Deserialize, Serialize};

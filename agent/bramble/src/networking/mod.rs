@@ -1,6 +1,5 @@
 //! Starts the node's part of the network: pod network, services and ingress.
 
-pub(crate) mod client_addresses;
 pub(crate) mod floating_addresses;
 pub(crate) mod forwarder_process;
 pub(crate) mod home_network;
@@ -8,8 +7,6 @@ pub(crate) mod node_address;
 pub(crate) mod node_ipv6;
 pub(crate) mod pod_encryption;
 pub(crate) mod pod_network;
-pub(crate) mod pod_paths;
 pub(crate) mod service_connections;
 pub(crate) mod sites;
 pub(crate) mod start_gate;
-pub(crate) mod unreachable_nodes;

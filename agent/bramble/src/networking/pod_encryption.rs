@@ -12,10 +12,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::{
-    FaultImpact, NodeFault, ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact,
-};
 use network::{EncryptionMode, EncryptionState, WIREGUARD_PORT, WireGuardKey};
+use problem_kinds::{FaultImpact, NodeFault, ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use resources::rules::pod_encryption::{
     PUBLIC_KEY_ANNOTATION, REQUIRED_ANNOTATION, REQUIRED_BY_DEFAULT, REQUIRED_BY_FILE, TRIAL_ANNOTATION,
     TURN_OFF_ADVICE,

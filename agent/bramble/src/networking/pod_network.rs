@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use ipnet::IpNet;
 use kubelet::PodNetworkError;
@@ -22,13 +21,11 @@ use crate::networking::start_gate::PodStartGate;
 /// a pod range.
 #[derive(Clone)]
 pub struct NodePodNetwork {
-    network: watch::Receiver<Option<Arc<NodeNetwork>>>,
+    pub network: watch::Receiver<Option<Arc<NodeNetwork>>>,
     /// The network namespace in which cluster IPs are served.
     pub service_namespace: ClusterIpNamespace,
     policy_enforcer: PolicyEnforcerHandle,
     pub start_gate: PodStartGate,
-    /// Set when packets to a pod or Service get no answer, and cleared when probe pods test the paths.
-    pub has_silent_path: Arc<AtomicBool>,
     /// The kubelet can report these addresses before the network is up. `attach` passes them to the network.
     previous_addresses: Arc<parking_lot::Mutex<BTreeMap<String, Ipv4Addr>>>,
     /// Why the last pod could send from other addresses than its own.

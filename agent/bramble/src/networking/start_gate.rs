@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use agent_socket::CatchUpReport;
-use bramble_control_plane::health::fault_registry::FaultRegistry;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::leader::transfer::LeadershipTransfer;
 use ipnet::Ipv4Net;
 use kubelet::NodeRegistration;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::{Notify, watch};
 
 use crate::networking::pod_network::NodePodNetwork;

@@ -16,12 +16,11 @@ mod api_probe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::health::membership_loss::MembershipStatus;
 use bramble_control_plane::peers::node_client::NodeClient;
 use cluster::raft_status::RaftStatus;
-use dashboard::MachineReportSource;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use problem_finder::MachineReportSource;
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

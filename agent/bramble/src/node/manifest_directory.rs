@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use api_client::ApiClient;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind};
 use manifests::{
     FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions, static_chart_manifest,
 };
+use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind};
 use resources::rules::static_charts::MAX_STATIC_CHART_BYTES;
 use sys::{Backoff, DirectoryWatch};
 use tokio::time::{Instant, sleep};
@@ -102,7 +102,7 @@ struct DirectoryContent {
 }
 
 impl ManifestDirectory {
-    pub async fn run(self, faults: ObjectFaultRegistry) {
+    pub async fn run(self, faults: FaultRegistry) {
         let reporter = faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::InvalidManifest]);
         let directory_reporter = faults.add_reporter(FAULT_DELAY);
         let directory = self.path.display();

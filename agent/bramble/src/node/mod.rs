@@ -8,5 +8,4 @@ pub(crate) mod events;
 pub(crate) mod health_check;
 pub(crate) mod manifest_directory;
 pub(crate) mod running_node;
-pub(crate) mod self_test;
 pub mod volume_copies;

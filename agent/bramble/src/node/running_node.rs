@@ -2,7 +2,7 @@
 //! status pages.
 
 mod cluster_parts;
-mod outcome_parts;
+mod health_parts;
 mod workload_parts;
 
 use std::collections::BTreeSet;
@@ -34,14 +34,11 @@ use crate::config::AgentConfig;
 use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
 use crate::maintenance::certificates::start_site_certificates;
 use crate::maintenance::kubeconfig_expiry::start_kubeconfig_expiry_check;
-use crate::maintenance::ledger::LedgerService;
-use crate::maintenance::notifier::OwnOutageReport;
 use crate::maintenance::settings::settings_report_router;
 use crate::maintenance::volume_secrets::start_volume_secrets;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
 use crate::networking::node_address::is_address_in_ranges;
 use crate::networking::pod_network::NodePodNetwork;
-use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
 use crate::networking::sites::ingress_supervisor::IngressSupervisor;
 use crate::networking::start_gate;
@@ -51,6 +48,9 @@ use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 use crate::ports::visitors::VisitorCheck;
+use peer_probes::PodPathProber;
+use problem_service::LedgerService;
+use problem_service::OwnOutageReport;
 
 /// How long a leaving node repeats its request until a new leader can answer. A leader that still needs the
 /// node's vote refuses only after a longer time, and that request is not repeated.
@@ -72,7 +72,7 @@ pub struct RunningNode {
     pub raft_status: watch::Receiver<RaftStatus>,
     pub roster: MemberRoster,
     pub health_check: NodeHealthCheck,
-    pub problems: dashboard::ProblemFinder,
+    pub problems: problem_finder::ProblemFinder,
     pub status_sessions: Arc<dashboard::SessionStore>,
     pub progress: NodeProgress,
     pub state_fetcher: StateFetcher,
@@ -204,7 +204,7 @@ impl RunningNode {
         start_volume_secrets(&plane);
         start_kubeconfig_expiry_check(&plane);
         starter.start_upgrader();
-        starter.start_outcome_reports(&kubelet, &pod_network, &metrics);
+        starter.start_detectors(&kubelet, &metrics);
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let (problems, status_sessions) =
             starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics)?;
@@ -330,7 +330,7 @@ impl RunningNode {
     }
 }
 
-/// What all parts of a node need to start. [`cluster_parts`] and [`workload_parts`] have a method for each part.
+/// What all parts of a node need to start. The modules of this module have a method for each part.
 struct NodeStarter<'a> {
     config: &'a Arc<AgentConfig>,
     settings: &'a Arc<NodeSettings>,
@@ -357,7 +357,7 @@ impl NodeStarter<'_> {
     fn start_pod_gate(&self, pod_network: &NodePodNetwork) {
         // The fault of the overlap says why services do not work.
         if is_address_in_ranges(self.state) {
-            return self.spawner.faults.clear(machine_monitor::ProblemKind::ServicesBehind);
+            return self.spawner.faults.clear(problem_kinds::ProblemKind::ServicesBehind);
         }
         let progress = self.progress.clone();
         let catch_up = move |timeout| {

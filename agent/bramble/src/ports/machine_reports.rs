@@ -6,12 +6,13 @@ use std::sync::Arc;
 use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::peers::member_client::MemberClient;
-use dashboard::MachineReportSource;
 use futures::future::BoxFuture;
-use machine_monitor::{MachineMonitor, MachineReport, NodeFault, ObjectFaultRegistry};
+use machine_monitor::{MachineMonitor, MachineReport};
+use problem_finder::MachineReportSource;
+use problem_kinds::{FaultRegistry, NodeFault};
 use problem_ledger::LedgerReport;
 
-use crate::outcomes::restarts::AgentRun;
+use detectors::AgentRun;
 
 /// The path on the kubelet's port.
 pub const MACHINE_REPORT_PATH: &str = "/machine";
@@ -21,7 +22,7 @@ pub const MACHINE_REPORT_PATH: &str = "/machine";
 pub struct OwnMachineReport {
     pub monitor: MachineMonitor,
     pub list_faults: Arc<dyn Fn() -> Vec<NodeFault> + Send + Sync>,
-    pub object_faults: ObjectFaultRegistry,
+    pub object_faults: FaultRegistry,
 }
 
 impl OwnMachineReport {
@@ -135,7 +136,7 @@ mod tests {
         let own_report = OwnMachineReport {
             monitor: MachineMonitor::new(state_dir.path()),
             list_faults: Arc::new(move || vec![fault()]),
-            object_faults: ObjectFaultRegistry::default(),
+            object_faults: FaultRegistry::default(),
         };
         // Reports need no permission from the API, so they are available without a leader.
         let client = ApiClient::new(tower::service_fn(|_: Request<Full<Bytes>>| async {

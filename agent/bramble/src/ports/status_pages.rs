@@ -12,12 +12,10 @@ use bramble_control_plane::keys::cluster_keys::ClusterKeys;
 use bramble_control_plane::keys::node_tls::NodeTls;
 use bramble_control_plane::peers::node_client::NodeClient;
 use certificate_rules::PublishedCertificates;
-use cluster::raft_status::RaftStatus;
-use dashboard::{
-    ConfiguredHostNames, DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource,
-};
+use dashboard::{ConfiguredHostNames, DashboardConfig, DashboardSources, StatusPages};
 use dns::DnsMetrics;
 use machine_monitor::MachineMonitor;
+use problem_finder::ProblemFinder;
 use prometheus_text::MetricsText;
 use proxy::ProxyMetrics;
 use settings_sync::NodeSettings;
@@ -50,9 +48,7 @@ pub struct StatusPageParts<'a> {
     pub client: &'a NodeClient,
     pub tls: &'a NodeTls,
     pub store: &'a Store,
-    pub machine_reports: Arc<dyn MachineReportSource>,
-    pub usage: Arc<dyn UsageSource>,
-    pub raft_status: watch::Receiver<RaftStatus>,
+    pub problems: ProblemFinder,
     pub cluster_keys: &'a ClusterKeys,
     pub cluster_domain: &'a str,
     pub metrics: &'a NodeMetrics,
@@ -65,11 +61,8 @@ impl StatusPageParts<'_> {
         let (store, metrics) = (self.store.clone(), self.metrics.clone());
         let proxy_metrics = metrics.proxy.clone();
         let sources = DashboardSources {
-            client: ApiClient::new(self.client.clone()),
+            problems: self.problems,
             anonymous_client: ApiClient::new(anonymous_client),
-            raft: self.raft_status,
-            machine_reports: self.machine_reports,
-            usage: self.usage,
             append_component_metrics: Arc::new(move |text: &mut MetricsText| {
                 store.append_metrics(text);
                 metrics.proxy.append_to(text);

@@ -26,7 +26,7 @@ use cluster::pki;
 use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
-use machine_monitor::NodeFault;
+use problem_kinds::{FaultRegistry, NodeFault};
 use store::Store;
 use sys::task_span;
 use tcp_connections::ConnectionLimiter;
@@ -37,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::health::fault_registry::FaultRegistry;
 use crate::keys::administrator_access::AdministratorAccess;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::commands;

@@ -16,7 +16,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::api_listener::{ApiListener, MAX_CLIENT_CONNECTIONS};
 use crate::health::api_overload::record_api_overload;
-use crate::health::fault_registry::FaultRegistry;
 use crate::health::file_monitor::keep_files_intact;
 use crate::health::node_health::NodeHealth;
 use crate::health::readiness::api_readiness;
@@ -50,6 +49,7 @@ use crate::state::member_roster::MemberRoster;
 use crate::state::node_files::{NodeFiles, NodeMembershipState};
 use crate::state::node_storage_keys::NodeStorageKeys;
 use crate::{ControlPlane, ControlPlaneConfig, KUBERNETES_VERSION, TaskSpawner};
+use problem_kinds::FaultRegistry;
 
 impl ControlPlane {
     /// Starts the control plane. `bootstrap` is set if this creates a new cluster.
@@ -254,7 +254,7 @@ impl<'a> ControlPlaneStarter<'a> {
             status: watch::Sender::default(),
         };
         let key_status = key_sync.status.subscribe();
-        self.spawn(key_sync.run(self.faults.objects.clone()));
+        self.spawn(key_sync.run(self.faults.clone()));
         let key_recovery = StorageKeyRecovery {
             keys: self.cluster_keys.clone(),
             store: self.store.clone(),
@@ -311,7 +311,7 @@ impl<'a> ControlPlaneStarter<'a> {
             options: self.options.clone(),
             cluster_keys: self.cluster_keys.clone(),
             ca_certificates: self.trusted_cas.subscribe(),
-            faults: self.faults.objects.clone(),
+            faults: self.faults.clone(),
             sites: self.sites.clone(),
         };
         self.tasks.spawn(leader_tasks.run_while_leading(self.is_leading.subscribe(), self.shutdown.clone()));

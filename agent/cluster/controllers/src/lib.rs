@@ -50,7 +50,7 @@ use api_client::{ApiClient, pod, selector};
 use framework::controller::Controller;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Pod;
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use tokio_util::sync::CancellationToken;
 
 pub use cache::cluster_state::CachedVersions;
@@ -166,7 +166,7 @@ pub struct ControllerManagerConfig {
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
     /// Receives the faults that reconciles find.
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
     /// Receives the content of the cache after each change, for tests that compare it with the API. This is slow.
     pub cache_observer: Option<tokio::sync::watch::Sender<CachedVersions>>,
 }
@@ -193,7 +193,7 @@ impl ControllerManagerConfig {
             joined_without_vote: NodePredicate(Arc::new(|_| false)),
             volume_defaults: Default::default(),
             metrics: Arc::default(),
-            faults: ObjectFaultRegistry::default(),
+            faults: FaultRegistry::default(),
             cache_observer: None,
         }
     }

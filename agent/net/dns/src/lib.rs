@@ -45,7 +45,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use api_client::watch::WatchHealth;
 use ipnet::IpNet;
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use tokio::sync::watch;
 
 /// The DNS servers for names outside the cluster. The addresses on which this server listens are ignored.
@@ -80,7 +80,7 @@ pub struct DnsConfig {
     pub watch_health: WatchHealth,
     pub metrics: Arc<DnsMetrics>,
     /// Gets the ignored lines of `coredns-custom`.
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
 }
 
 impl DnsConfig {
@@ -101,7 +101,7 @@ impl DnsConfig {
             node_name: String::new(),
             watch_health: WatchHealth::default(),
             metrics: Arc::default(),
-            faults: ObjectFaultRegistry::default(),
+            faults: FaultRegistry::default(),
         }
     }
 }

@@ -15,7 +15,7 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube_core::Resource;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind, Remedy, UpdateImpact};
+use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
@@ -30,7 +30,7 @@ pub(crate) async fn follow_cluster(
     client: ApiClient,
     node_name: &str,
     watch_health: &WatchHealth,
-    faults: &ObjectFaultRegistry,
+    faults: &FaultRegistry,
     updates: mpsc::Sender<NameUpdate>,
 ) {
     let services = ListWatch::<Service>::new(ResourceApi::all(client.clone()))
@@ -174,7 +174,7 @@ fn object_key<K: ZoneObject>(object: &K) -> Option<ObjectKey> {
 async fn follow_custom_config_map(
     client: ApiClient,
     node_name: &str,
-    faults: &ObjectFaultRegistry,
+    faults: &FaultRegistry,
     updates: &mpsc::Sender<NameUpdate>,
 ) {
     let reporter = faults.add_reporter(Duration::ZERO);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api_client::WatchProgress;
 use home_network::HomeNetwork;
 use ipnet::IpNet;
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;

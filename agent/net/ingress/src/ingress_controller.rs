@@ -23,7 +23,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EventSource, Namespace, Node, Service};
 use kube_core::params::Patch;
 use kube_core::{Object, ResourceExt};
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
 use resources::rules::ingress_classes::IngressOwner;
 use serde_json::{Value, json};
@@ -63,7 +63,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub async fn run_ingress_controller(
     client: ApiClient,
     ports: IngressPorts,
-    faults: ObjectFaultRegistry,
+    faults: FaultRegistry,
     sites: watch::Sender<SiteSnapshot>,
 ) {
     while let Err(error) = create_ingress_class(&client).await {

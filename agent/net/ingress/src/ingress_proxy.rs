@@ -33,7 +33,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::Resource;
 use kube_core::params::ListParams;
-use machine_monitor::{ObjectFault, ProblemKind};
+use problem_kinds::{ObjectFault, ProblemKind};
 use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;

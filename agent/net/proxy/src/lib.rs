@@ -49,7 +49,7 @@ use api_client::watch::WatchHealth;
 use forwarder::ForwarderLauncher;
 use home_network::HomeNetwork;
 use ipnet::IpNet;
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
@@ -127,7 +127,7 @@ pub struct ProxyConfig {
     pub watch_health: WatchHealth,
     pub metrics: Arc<ProxyMetrics>,
     /// Gets the Services whose pods refuse the target port.
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
 }
 
 impl ProxyConfig {
@@ -155,7 +155,7 @@ impl ProxyConfig {
             load_balancer_addresses: watch::Sender::default(),
             watch_health: WatchHealth::default(),
             metrics: Arc::default(),
-            faults: ObjectFaultRegistry::default(),
+            faults: FaultRegistry::default(),
         }
     }
 }

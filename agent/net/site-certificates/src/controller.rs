@@ -20,7 +20,7 @@ use cluster_settings::{
 };
 use futures::future::select_all;
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ProblemKind, scale_problem_delay};
+use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind, scale_problem_delay};
 use ring::digest;
 use store::{Kv, Revision};
 use sys::Backoff;
@@ -55,7 +55,7 @@ pub struct CertificateController {
     pub cluster_host: &'static str,
     /// A copy of the counted requests, which the restore of a backup does not roll back.
     pub budget_file: PathBuf,
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
 }
 
 /// What the next pass waits for.

@@ -9,7 +9,7 @@ use certificate_rules::{
 };
 use cluster_settings::{KIND, OBJECT_NAME};
 use jiff::Timestamp;
-use machine_monitor::{
+use problem_kinds::{
     ObjectFault, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand, UpdateImpact,
     scale_problem_delay,
 };

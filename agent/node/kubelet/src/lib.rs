@@ -79,7 +79,7 @@ pub struct KubeletConfig {
     /// The directory of files that define static pods. `None` means that there are none.
     pub static_pod_path: Option<PathBuf>,
     /// Gets the files of static pods that cannot be used.
-    pub object_faults: machine_monitor::ObjectFaultRegistry,
+    pub object_faults: problem_kinds::FaultRegistry,
     /// Holds a directory `pods/<uid>` with the volumes and files of each pod.
     pub state_dir: PathBuf,
     /// Has the sockets of plugins, the mounts of volumes, and seccomp profiles. Manifests expect upstream's path.
@@ -177,7 +177,7 @@ impl Default for KubeletConfig {
             addresses: Vec::new(),
             secondary_address: watch::channel(None).1,
             static_pod_path: None,
-            object_faults: machine_monitor::ObjectFaultRegistry::default(),
+            object_faults: problem_kinds::FaultRegistry::default(),
             state_dir: PathBuf::from("/var/lib/bramble"),
             kubelet_dir: PathBuf::from(DEFAULT_KUBELET_DIR),
             devices: DeviceSettings::default(),
@@ -381,10 +381,6 @@ impl Kubelet {
         let containers = self.node.runtime.list_containers().await;
         let running = containers.iter().filter(|container| container.exit.is_none());
         running.filter_map(|running| running.labels.get(POD_UID_LABEL).cloned().zip(running.pid)).collect()
-    }
-
-    pub fn container_log_path(&self, pod: &Pod, container: &str, restart_count: u32) -> PathBuf {
-        self.node.config.log_directories.container_log_path(pod, container, restart_count)
     }
 
     /// The cgroups that contain those of pods.

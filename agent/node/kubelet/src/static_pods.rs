@@ -17,7 +17,7 @@ use directory::StaticPodDirectory;
 use file_copies::PodFileCopies;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind};
+use problem_kinds::{ObjectFault, ProblemKind};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::local_node::LocalNode;

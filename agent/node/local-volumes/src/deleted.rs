@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use api_client::{ApiClient, ResourceApi};
 use disk_space::{ErasableData, SpaceNeed, one_file};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
 use sys::format_error_chain;
 use volume_rules::{
     DeletedVolumeSpec, LocalVolume, Retention, StoredVolume, StoredVolumeKind, VolumeStorage,

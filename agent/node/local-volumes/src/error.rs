@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use machine_monitor::RemedyCommand;
+use problem_kinds::RemedyCommand;
 use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 use state_file::StateFileError;
 use state_file::protected_file::ProtectedFileError;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use machine_monitor::ObjectFault;
 use parking_lot::Mutex;
+use problem_kinds::ObjectFault;
 use volume_copy::{PrebuiltDirectory, WatchedCopy};
 use volume_rules::{LocalVolume, SnapshotCounter, TransferStep};
 

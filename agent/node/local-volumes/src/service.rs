@@ -28,8 +28,8 @@ use axum::routing::{delete, get, post};
 use disk_space::FreeSpace;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use machine_monitor::ObjectFaultRegistry;
 use parking_lot::Mutex;
+use problem_kinds::FaultRegistry;
 use sys::format_error_chain;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -71,7 +71,7 @@ pub struct VolumeCopyService {
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
     running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
-    faults: ObjectFaultRegistry,
+    faults: FaultRegistry,
     /// Changes when a copy on this node was found damaged, or was deleted to make room.
     found_damage: watch::Sender<()>,
     /// The claims of the cluster that have begun with an empty volume, by the name of that volume.
@@ -108,7 +108,7 @@ impl VolumeCopyService {
         client: ApiClient,
         peers: Box<dyn VolumePeers>,
         pod_cgroup_parents: Vec<String>,
-        faults: ObjectFaultRegistry,
+        faults: FaultRegistry,
     ) -> Arc<Self> {
         Arc::new(Self {
             volumes,

@@ -6,7 +6,7 @@ use std::{fmt, fs};
 use serde::{Deserialize, Serialize};
 use sys::MountEntry;
 
-use crate::problem::{PhysicalTask, Remedy};
+use problem_kinds::{PhysicalTask, Remedy};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

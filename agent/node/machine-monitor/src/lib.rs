@@ -11,12 +11,9 @@
 
 mod disk_writes;
 mod disks;
-mod fault;
 mod history;
 mod metrics;
-mod object_fault;
 mod pods;
-mod problem;
 mod sensors;
 mod usage;
 
@@ -25,21 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use problem_kinds::{NodeFault, ObjectFault};
 use serde::{Deserialize, Serialize};
 
 pub use disk_writes::DiskWrites;
 pub use disks::{DiskKind, MountedDisk};
-pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
-pub use object_fault::{
-    ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter, UpdateImpact,
-};
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
-};
-pub use problem::{
-    CommandArgument, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyAction,
-    RemedyCommand, RemedyStep, as_sentence, problem_clock_speed, scale_problem_delay,
 };
 pub use sensors::{PowerAlarm, StorageHealth, is_clock_synchronized};
 pub use usage::ResourceAmounts;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_socket::ListedProblem;
-use machine_monitor::{CommandArgument, OwnerInput, PhysicalTask, RemedyAction, RemedyCommand};
+use problem_kinds::{CommandArgument, OwnerInput, PhysicalTask, RemedyAction, RemedyCommand};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tests::in_terminal;

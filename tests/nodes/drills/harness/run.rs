@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use agent_socket::ListedProblem;
-use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity};
+use problem_kinds::{OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity};
 use rand::rngs::StdRng;
 
 use super::application::Application;
@@ -192,17 +192,6 @@ impl<'a> DrillRun<'a> {
         self.wait_until("the problems are still listed", |drill, problems| {
             drill.assert_sent_after_beginning(&[]);
             Instant::now() > end && !problems.is_empty()
-        });
-    }
-
-    /// Checks that the announced problems leave the list without a message.
-    #[track_caller]
-    pub fn assert_problems_expire(&mut self) {
-        self.wait_until("the problems have left the list", |_, problems| problems.is_empty());
-        let end = Instant::now() + OBSERVATION_TIME / CLOCK_SPEED;
-        self.wait_until("no message follows", |drill, _| {
-            drill.assert_sent_after_beginning(&[]);
-            Instant::now() > end
         });
     }
 

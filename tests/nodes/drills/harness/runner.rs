@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use machine_monitor::ProblemKind;
+use problem_kinds::ProblemKind;
 
 use super::cluster::DrillCluster;
 use super::run::DrillRun;
@@ -20,7 +20,7 @@ macro_rules! drills {
     (@drill $script:ident $($kind:ident)*) => {
         $crate::drills::harness::Drill {
             name: stringify!($script),
-            kinds: &[$(machine_monitor::ProblemKind::$kind),*],
+            kinds: &[$(problem_kinds::ProblemKind::$kind),*],
             script: $script,
         }
     };

@@ -1,6 +1,6 @@
 //! Drills for a node that writes too much to its card. The counters are the kernel's, but a day has 15 seconds.
 
-use machine_monitor::ProblemKind;
+use problem_kinds::ProblemKind;
 
 use crate::drills::harness::{DrillCluster, DrillRun, drills};
 

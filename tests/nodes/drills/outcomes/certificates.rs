@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use certificate_rules::CertificateFailureCause;
-use machine_monitor::{PhysicalTask, ProblemKind, ProblemSeverity};
+use problem_kinds::{PhysicalTask, ProblemKind, ProblemSeverity};
 
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
 use crate::ingress::public_names::internet::{LabInternet, OTHER_WEB_SERVER, ROUTER, rfc2136_options};

@@ -5,7 +5,7 @@ pub(super) mod certificates;
 pub(super) mod pages;
 pub(super) mod silent_faults;
 
-use machine_monitor::{OwnerInput, PhysicalTask, ProblemKind};
+use problem_kinds::{OwnerInput, PhysicalTask, ProblemKind};
 
 use super::harness::{Application, DrillCluster, DrillRun, drills};
 use crate::network::dns::{DNS_SERVER, start_upstream_server};

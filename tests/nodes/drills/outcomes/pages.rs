@@ -10,7 +10,6 @@ drills! {
         wrong_allow_list => [RequestsFail],
         wrong_protocol => [RequestsFail],
         broken_sign_in => [RequestsFail],
-        misspelt_host => [NoMatchingRule],
     }
 }
 
@@ -51,17 +50,4 @@ fn wrong_protocol(drill: &mut DrillRun<'_>) {
 fn broken_sign_in(drill: &mut DrillRun<'_>) {
     annotate_site(drill, "auth-url", "http://app.broken-sign-in.svc.cluster.local/typo");
     repair_with_explanation(drill, "sign-in service");
-}
-
-/// The cluster cannot know which Ingress was meant, and announces no end.
-fn misspelt_host(drill: &mut DrillRun<'_>) {
-    let set_host = |host| {
-        let patch = serde_json::json!([{"op": "replace", "path": "/spec/rules/0/host", "value": host}]);
-        format!("kubectl patch ingress app --type json -p '{patch}'")
-    };
-    drill.deploy(Application::default().with_site());
-    drill.run(&set_host("typo.test"));
-    drill.wait_for_outage();
-    drill.run(&set_host("misspelt-host.test"));
-    drill.assert_problems_expire();
 }

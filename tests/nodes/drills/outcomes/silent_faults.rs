@@ -1,6 +1,6 @@
 //! Drills for mounts and settings that do not work although all pods stay ready.
 
-use machine_monitor::{PhysicalTask, ProblemKind};
+use problem_kinds::{PhysicalTask, ProblemKind};
 use serde_json::{Value, json};
 
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};

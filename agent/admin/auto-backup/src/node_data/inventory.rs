@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 use volume_rules::BACKUP_ANNOTATION;
 

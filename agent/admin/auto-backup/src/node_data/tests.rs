@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use agent_socket::BackupSnapshot;
 use k8s_openapi::api::core::v1::Namespace;
 use kube_core::ResourceExt;
-use machine_monitor::UpdateImpact;
+use problem_kinds::UpdateImpact;
 use serde_json::{Value, json};
 use store::KvRecord;
 

@@ -189,7 +189,7 @@ impl BackupService {
                 format!("{claim} has no backup, so its pods wait"),
                 format!(
                     "To start them with an empty volume, type `{}`",
-                    machine_monitor::RemedyCommand::new("mkdir -p -m 777").arg(volume.path.display())
+                    problem_kinds::RemedyCommand::new("mkdir -p -m 777").arg(volume.path.display())
                 ),
             ),
         }

@@ -53,7 +53,7 @@ fn ensure_directory_is_free(directories: &VolumeDirectories, path: &Path, needs_
         Err(LocalVolumeError::DirectoryMissing(_)) if needs_disk => {
             bail!(
                 "{name} was on a separate disk: mount a disk, and type `{}`",
-                machine_monitor::RemedyCommand::new("mkdir -p").arg(&name)
+                problem_kinds::RemedyCommand::new("mkdir -p").arg(&name)
             )
         }
         Ok(()) | Err(LocalVolumeError::DirectoryMissing(_)) => {}

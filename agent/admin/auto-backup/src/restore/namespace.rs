@@ -12,11 +12,11 @@ use anyhow::{Context, Result, bail, ensure};
 use api_client::convert_json;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand};
 use namespace_restore::{
     ClusterObjects, MARKER_NAME, NamespacePlan, NamespaceRestoreError, NamespaceWriter, PlannedHostVolume,
     PlannedVolume, RestoreMarker, SavedNamespace, VolumeSources,
 };
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand};
 use sys::{format_error_chain, format_size, unix_now};
 use volume_commands::VolumeCommand;
 

@@ -135,7 +135,7 @@ impl NodeRestore<'_> {
         let node = api.get(own_name).await?;
         // A taint would keep the applications off the only node.
         for taint in former.taints.iter().filter(|taint| !list_taints_of_owner(&node).contains(taint)) {
-            let command = machine_monitor::RemedyCommand::new("kubectl taint node").arg(own_name).arg(taint);
+            let command = problem_kinds::RemedyCommand::new("kubectl taint node").arg(own_name).arg(taint);
             self.report
                 .add(format!("The taint {taint}"), format!("If you still need the taint, type `{command}`"));
         }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use cluster_settings::{KIND, OBJECT_NAME};
-use machine_monitor::{ObjectFault, OwnerInput, PhysicalTask, Remedy, RemedyCommand};
+use problem_kinds::{ObjectFault, OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const RUN_COMMAND: &str = "kube-config auto-backup run";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_socket::{BackupLineage, BackupSnapshot, HistoryRelation};
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
 use super::failure::RUN_COMMAND;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use serde::{Deserialize, Serialize};
 
 use super::failure::{CHECK_COMMAND, FailureCause};

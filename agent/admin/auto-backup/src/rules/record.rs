@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
 

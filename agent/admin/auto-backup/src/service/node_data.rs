@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use local_volumes::{awaited_data_annotation, is_application_path};
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use serde_json::{Value, json};
 use volume_rules::{LocalVolume, read_backup_time};
 

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::{ListParams, Patch};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use problem_kinds::{FaultRegistry, ObjectFault};
 use serde_json::json;
 use tokio::sync::MutexGuard;
 use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_revision, read_backup_time};
@@ -40,7 +40,7 @@ pub fn read_test_restore_time(read_store: impl FnOnce(&str) -> Option<bytes::Byt
 
 impl BackupService {
     /// The leader runs this future while backups are enabled.
-    pub async fn follow_schedule(self: &Arc<Self>, faults: &ObjectFaultRegistry) {
+    pub async fn follow_schedule(self: &Arc<Self>, faults: &FaultRegistry) {
         let (service, started_at) = (self.clone(), Instant::now());
         let _finder = faults.add_finder(move || {
             [

@@ -11,8 +11,8 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::data::usage::UsageSource;
 use crate::pages::chart::{ChartUnit, UsageChart};
+use problem_finder::UsageSource;
 
 const STORE_NAMESPACE: &str = "monitoring";
 const STORE_SERVICE: &str = "victoria-metrics";

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use certificate_rules::{CertificateState, ListedCertificate};
 use http::header;
 use jiff::Timestamp;
-use machine_monitor::as_sentence;
+use problem_kinds::as_sentence;
 use problems::text::{MAX_LIST_ITEMS, sanitize_name, sanitize_names};
 
 use crate::DashboardConfig;

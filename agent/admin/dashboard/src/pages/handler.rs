@@ -10,8 +10,8 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use tokio::sync::Semaphore;
 
-use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::monitoring::MonitoringClient;
+use crate::data::page_data::PageData;
 use crate::filter::RowFilter;
 use crate::status::DashboardStatus;
 use crate::web::list_permission::ListPermission;
@@ -23,7 +23,7 @@ use crate::{AppendMetrics, DashboardConfig, VisitorAddress};
 #[derive(Clone)]
 pub(crate) struct HandlerState {
     pub(crate) config: Arc<DashboardConfig>,
-    pub(crate) cluster_watcher: ClusterWatcher,
+    pub(crate) page_data: PageData,
     pub(crate) monitoring: Arc<MonitoringClient>,
     pub(crate) token_client: Arc<TokenClient>,
     pub(crate) sessions: Arc<SessionStore>,
@@ -34,7 +34,7 @@ pub(crate) struct HandlerState {
 impl HandlerState {
     /// Returns the status with the messages that the API would show to the user of the token.
     pub(crate) async fn status_for_user(&self, filter: RowFilter, token: Option<&str>) -> DashboardStatus {
-        let public_status = self.cluster_watcher.current_status(&filter).await;
+        let public_status = self.page_data.current_status(&filter).await;
         // A search for an address finds nothing at first, and so would ask for no permission.
         let mut wanted = public_status.missing_permissions.clone();
         wanted.extend(["Pod", "Service"].map(|kind| ListPermission::new(kind, "")));
@@ -43,7 +43,7 @@ impl HandlerState {
             return public_status;
         }
         drop(public_status);
-        self.cluster_watcher.current_status(&RowFilter { text_access, ..filter }).await
+        self.page_data.current_status(&RowFilter { text_access, ..filter }).await
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn get_node_page(
     let node = view.nodes.rows.iter().find(|node| node.name == name);
     let machine = view.machines.iter().find(|machine| machine.name == name);
     if node.is_none() && machine.is_none() {
-        if !state.cluster_watcher.has_current_nodes() {
+        if !state.page_data.has_current_nodes() {
             return unavailable("the state of this node is not available yet: try again\n");
         }
         return not_found("no node has this name\n");
@@ -43,7 +43,7 @@ pub(crate) async fn get_node_page(
             ChartPeriod::Weeks => {
                 ChartPanel::from_monitoring(
                     &state.monitoring,
-                    state.cluster_watcher.monitoring_address(),
+                    state.page_data.monitoring_address(),
                     node_queries(&name),
                 )
                 .await

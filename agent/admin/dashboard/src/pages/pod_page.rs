@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES};
 use problems::rows::{EventRow, PodRow};
 
-use crate::data::cluster_watcher::PodLookupError;
 use crate::data::monitoring::pod_queries;
+use crate::data::page_data::PodLookupError;
 use crate::pages::chart::draw_pod_charts;
 use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
@@ -38,7 +38,7 @@ pub(crate) async fn get_pod_page(
     Query(query): Query<PodPageQuery>,
     UserToken(token): UserToken,
 ) -> Response {
-    let (mut pod, mut events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
+    let (mut pod, mut events) = match state.page_data.find_pod(&namespace, &name).await {
         Ok(pod_and_events) => pod_and_events,
         Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
         Err(PodLookupError::NotSynced) => {
@@ -84,7 +84,7 @@ async fn redact_messages(
 
 async fn draw_panel(state: &HandlerState, pod: &PodRow, period: ChartPeriod) -> ChartPanel {
     if period == ChartPeriod::Weeks {
-        let address = state.cluster_watcher.monitoring_address();
+        let address = state.page_data.monitoring_address();
         return ChartPanel::from_monitoring(
             &state.monitoring,
             address,
@@ -95,7 +95,7 @@ async fn draw_panel(state: &HandlerState, pod: &PodRow, period: ChartPeriod) -> 
     if !pod.is_active() || pod.node_name.is_empty() {
         return ChartPanel::unavailable(period, "The pod does not run.");
     }
-    let charts = state.cluster_watcher.fetch_pod_history(pod).await.map(|history| match period {
+    let charts = state.page_data.fetch_pod_history(pod).await.map(|history| match period {
         ChartPeriod::Hour => draw_pod_charts(&history.last_hour, HOUR_SAMPLES),
         _ => draw_pod_charts(&history.last_day, DAY_SAMPLES),
     });

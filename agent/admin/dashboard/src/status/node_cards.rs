@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use machine_monitor::{ProblemKind, ProblemSeverity};
+use problem_kinds::{ProblemKind, ProblemSeverity};
 use problems::MachineCondition;
 use problems::machines::MachineSummary;
 use problems::rows::{NodeRow, StatusStyle};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_socket::{ListedProblem, ProblemObject};
 use jiff::Timestamp;
-use machine_monitor::{ProblemSeverity, RemedyCommand};
+use problem_kinds::{ProblemSeverity, RemedyCommand};
 use problems::rows::StatusStyle;
 use problems::text::{MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_text};
 use problems::{ClusterProblem, Diagnosis, ObjectKey};

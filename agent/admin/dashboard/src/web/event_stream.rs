@@ -12,10 +12,10 @@ use http::{StatusCode, header};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::sleep;
 
-use crate::data::audience::ViewerGuard;
 use crate::pages::handler::HandlerState;
 use crate::pages::render::PageSection;
 use crate::pages::rendered_sections::RenderedSections;
+use problem_finder::ViewerGuard;
 
 /// Maximum number of concurrent event streams. Each of them holds a connection.
 pub(crate) const MAX_EVENT_STREAMS: usize = 64;
@@ -65,8 +65,8 @@ pub(crate) fn event_stream_response(state: &HandlerState, is_open: bool) -> Resp
         return (StatusCode::SERVICE_UNAVAILABLE, retry, "too many viewers: reload the page instead\n")
             .into_response();
     };
-    let viewers = state.cluster_watcher.register_viewer();
-    let mut rendered_sections = state.cluster_watcher.subscribe_sections();
+    let viewers = state.page_data.register_viewer();
+    let mut rendered_sections = state.page_data.subscribe_sections();
     // The page in the browser may be older than the last event.
     rendered_sections.mark_changed();
     let event_stream = EventStream {

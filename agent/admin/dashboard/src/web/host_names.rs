@@ -40,7 +40,7 @@ pub(crate) async fn refuse_foreign_host(
     if is_local_host(&host)
         || configured_names.is_some_and(|names| names.0().iter().any(|name| matches_name(&host, name)))
         || state.token_client.allows(token.as_deref(), RequiredPermission::ListAllPods).await
-        || state.cluster_watcher.is_published_host(&host).await
+        || state.page_data.is_published_host(&host).await
     {
         return next.run(request).await;
     }

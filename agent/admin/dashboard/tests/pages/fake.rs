@@ -8,12 +8,15 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
 use cluster::raft_status::RaftStatus;
-use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, UsageSource};
+use dashboard::{DashboardConfig, DashboardSources};
 use machine_monitor::{
-    DiskWrites, MachineReport, MountedDisk, ObjectFault, PodUsageHistory, PodUsageSample, PowerAlarm,
-    ResourceAmounts, StorageHealth, UsageSample,
+    DiskWrites, MachineReport, MountedDisk, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts,
+    StorageHealth, UsageSample,
 };
+use problem_finder::{MachineReportSource, UsageSource};
+use problem_kinds::ObjectFault;
 use problem_ledger::LedgerReport;
+use problems::usage::NodeUsageReport;
 use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -78,11 +81,12 @@ impl FakeApi {
     /// What the pages need, with this API.
     pub fn sources(&self, raft: watch::Receiver<RaftStatus>) -> DashboardSources {
         DashboardSources {
-            client: self.server.client(),
+            problems: problem_finder::ProblemFinder {
+                watcher: problem_finder::ClusterWatcher::new(self.server.client(), raft),
+                machine_reports: Arc::new(FakeMachines(self.clone())),
+                usage: Arc::new(FakeMachines(self.clone())),
+            },
             anonymous_client: self.anonymous_client(),
-            raft,
-            machine_reports: Arc::new(FakeMachines(self.clone())),
-            usage: Arc::new(FakeMachines(self.clone())),
             append_component_metrics: Arc::new(|text: &mut MetricsText| {
                 text.append_value(MetricDescriptor::gauge("component_up", "Up."), 1.0);
             }),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::http::{Method, StatusCode};
 use dashboard::ConfiguredHostNames;
-use machine_monitor::{ObjectFault, ProblemKind};
+use problem_kinds::{ObjectFault, ProblemKind};
 use serde_json::json;
 
 use crate::fake::{event_object, node_object, pod_object};

@@ -2,8 +2,9 @@
 
 use agent_socket::{HistoryEntry, HistoryEntryKind};
 use jiff::Timestamp;
-use machine_monitor::{
-    MountedDisk, ObjectFault, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
+use machine_monitor::MountedDisk;
+use problem_kinds::{
+    ObjectFault, OwnerInput, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
 };
 use serde_json::json;
 

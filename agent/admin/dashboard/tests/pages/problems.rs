@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fake::{node_object, test_config};
+use crate::fake::{node_object};
 use crate::objects::deployment_object;
 use crate::{CREATION_TIMESTAMP, TestDashboard, test_dashboard};
 
@@ -134,8 +134,8 @@ async fn pod_in_a_crash_loop_does_not_count_as_running() {
     assert!(status.contains(r#""podsRunning":1,"pods":2"#), "{status}");
 }
 
-fn problem_finder(dashboard: &TestDashboard) -> dashboard::ProblemFinder {
-    dashboard::StatusPages::new(test_config(), dashboard.api.sources(dashboard.raft.subscribe())).problems
+fn problem_finder(dashboard: &TestDashboard) -> problem_finder::ProblemFinder {
+    dashboard.api.sources(dashboard.raft.subscribe()).problems
 }
 
 #[tokio::test(start_paused = true)]

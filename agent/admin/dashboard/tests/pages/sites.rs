@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use machine_monitor::{ObjectFault, ProblemKind, ProblemSeverity};
+use problem_kinds::{ObjectFault, ProblemKind, ProblemSeverity};
 use serde_json::{Value, json};
 
 use crate::fake::pod_object;

@@ -1,7 +1,7 @@
 //! Tests of the usage of pods and nodes, of claims and devices, and of the pages of pods and nodes.
 
 use axum::http::Method;
-use dashboard::NodeUsageReport;
+use problems::usage::NodeUsageReport;
 use serde_json::{Value, json};
 
 use crate::fake::{node_object, pod_object};

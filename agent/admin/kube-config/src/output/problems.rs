@@ -2,7 +2,7 @@
 
 use agent_socket::{ListedProblem, ProblemList};
 use auto_backup::format_local_time;
-use machine_monitor::ProblemSeverity;
+use problem_kinds::ProblemSeverity;
 use resources::values::time::format_duration_without_years;
 
 use super::table::align_columns;
@@ -82,7 +82,7 @@ pub(crate) fn format_history(list: &ProblemList) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use machine_monitor::Remedy;
+    use problem_kinds::Remedy;
 
     use super::*;
 

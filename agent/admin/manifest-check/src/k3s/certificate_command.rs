@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use machine_monitor::RemedyCommand;
+use problem_kinds::RemedyCommand;
 
 const DNS_PROVIDERS: [&str; 3] = ["cloudflare", "duckdns", "rfc2136"];
 

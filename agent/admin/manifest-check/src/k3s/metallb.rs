@@ -1,7 +1,7 @@
 //! Translates the address pools of MetalLB into the pool of the cluster.
 
 use agent_socket::FindingStatus;
-use machine_monitor::RemedyCommand;
+use problem_kinds::RemedyCommand;
 use resources::array_at;
 use resources::rules::floating_addresses::{ADDRESS_POOL_ANNOTATION, AddressPool, SETTINGS_NAMESPACE};
 use serde_json::json;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use agent_socket::FindingStatus;
-use machine_monitor::RemedyCommand;
+use problem_kinds::RemedyCommand;
 use resources::rules::ingress_classes::{
     CROSS_NAMESPACE_ANNOTATION, DEFAULT_CERTIFICATE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION,
     REDIRECT_ANNOTATION, TRUSTED_PROXIES_ANNOTATION,

@@ -1,7 +1,7 @@
 //! The problems with settings.
 
 use cluster_settings::{KIND, OBJECT_NAME};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 
 /// An update is not the cause of these faults, so they must not stop it.
 fn new_fault(node: Option<&str>, problem: ProblemKind, explanation: String, remedy: Remedy) -> ObjectFault {

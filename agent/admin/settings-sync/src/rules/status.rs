@@ -2,7 +2,7 @@
 
 use cluster_settings::{SettingValues, describe_fields};
 use jiff::Timestamp;
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use serde_json::{Value, json};
 
 use super::node_values::{NodeAnswers, describe_file_keys, find_differing_fields, resolve};

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
-use machine_monitor::{
+use problem_kinds::{
     FaultImpact, NodeFault, ObjectFault, OwnerInput, PhysicalTask, ProblemKind, Remedy, RemedyCommand,
 };
 use resources::rules::floating_addresses::AddressPool;
@@ -42,7 +42,7 @@ type AddressTroubles = BTreeMap<IpAddr, AddressTrouble>;
 impl FloatingAddressTask {
     pub(super) async fn report_problems(&self) {
         let kinds = [ProblemKind::FloatingAddressHolder, ProblemKind::NoAddress];
-        let reporter = self.faults.objects.add_reporter(CHECK_INTERVAL).judging(&kinds);
+        let reporter = self.faults.add_reporter(CHECK_INTERVAL).judging(&kinds);
         let (mut last_found, mut interval) = (None, CHECK_INTERVAL);
         loop {
             sleep(interval).await;

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::state::member_roster::MemberRoster;
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::join::{ClusterSettings, NetworkOverlap};
 use floating_address::{AddressError, MacAddress};
 use ipnet::Ipv4Net;
-use machine_monitor::{FaultImpact, NodeFault, ObjectFault, PhysicalTask, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ObjectFault, PhysicalTask, ProblemKind, Remedy};
 
 use super::{ROUTE_PROBE_ADDRESS, is_assigned_to_this_machine, list_addresses_or_warn, source_address_for};
 
@@ -88,7 +87,7 @@ fn find_overlap_fault(own: Ipv4Net, settings: &ClusterSettings) -> Option<NodeFa
 pub async fn report_duplicate_addresses(address: IpAddr, roster: MemberRoster, faults: FaultRegistry) {
     // For IPv6, the kernel of the other machine detects the duplicate, and does not use the address.
     let IpAddr::V4(own) = address else { return };
-    let reporter = faults.objects.add_reporter(Duration::ZERO);
+    let reporter = faults.add_reporter(Duration::ZERO);
     let report = |duplicates: BTreeMap<IpAddr, MacAddress>| {
         reporter.set(roster.get().iter().filter_map(|member| {
             let (address, mac) = duplicates.get_key_value(member.addresses.first()?)?;

@@ -10,7 +10,6 @@ use anyhow::{Context, Result};
 use api_client::node::is_node_ready;
 use api_client::watch::{ListWatch, ObjectStore, WatchHealth};
 use api_client::{ApiClient, ResourceApi, WatchProgress};
-use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use cluster::address_ranges::{DualStackCidr, Ipv6Ranges};
 use futures::StreamExt;
@@ -18,22 +17,22 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy, scale_problem_delay};
 use network::{ClusterBoundary, ClusterIpNamespace, EncryptionState, NodeNetwork, PeerNode, PeerSet};
 use network_policy::PolicyEnforcerHandle;
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy, scale_problem_delay};
 use settings_sync::{NodeSettings, ResolvedSettings};
 use tokio::sync::{Notify, watch};
 
 use super::NodePodNetwork;
 use crate::config::AgentConfig;
-use crate::networking::client_addresses::TunnelNetworks;
 use crate::networking::forwarder_process;
 use crate::networking::home_network::addresses_of_node;
 use crate::networking::node_address::is_address_in_ranges;
 use crate::networking::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 use crate::networking::pod_encryption::{PodEncryption, public_key_of_node};
 use crate::networking::start_gate::PodStartGate;
-use crate::networking::unreachable_nodes::MonitoredNode;
+use peer_probes::MonitoredNode;
+use peer_probes::TunnelNetworks;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
@@ -124,7 +123,6 @@ impl PodNetworkController {
             service_namespace: service_namespace.clone(),
             policy_enforcer,
             start_gate: PodStartGate::default(),
-            has_silent_path: Arc::default(),
             service_cidrs: state.settings.service_cidrs(),
             secondary_address,
         };
@@ -225,7 +223,7 @@ impl PodNetworkController {
         progress: &WatchProgress,
         faults: FaultRegistry,
     ) {
-        let advice = faults.objects.add_reporter(scale_problem_delay(ENCRYPTION_ADVICE_DELAY));
+        let advice = faults.add_reporter(scale_problem_delay(ENCRYPTION_ADVICE_DELAY));
         loop {
             let network_on_trial =
                 self.network_on_trial().filter(|_| !self.encryption.have_all_peers_answered);

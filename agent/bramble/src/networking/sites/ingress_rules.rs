@@ -1,9 +1,8 @@
 //! Tells the pod network where clients reach the ingress, for the packet rules that keep the ingress and pods apart.
 
 use api_client::WatchProgress;
-use bramble_control_plane::health::fault_registry::FaultRegistry;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
 use network::IngressFrontends;
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 
 use crate::networking::floating_addresses::FloatingAddresses;

@@ -18,8 +18,8 @@ use home_network::HomeNetwork;
 use ingress::RunningIngressProxy;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Service;
-use machine_monitor::{ObjectFaultRegistry, ProblemKind, scale_problem_delay};
 use network_policy::SitePorts;
+use problem_kinds::{FaultRegistry, ProblemKind, scale_problem_delay};
 use prometheus_text::Counter;
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, is_ingress_service};
 use sys::Backoff;
@@ -123,7 +123,7 @@ impl IngressSupervisor {
     }
 
     /// Passes the faults that the process sees on to the registry, until the future is dropped.
-    pub async fn report_faults(self, registry: ObjectFaultRegistry) {
+    pub async fn report_faults(self, registry: FaultRegistry) {
         let kinds = [ProblemKind::RequestsFail, ProblemKind::PortUnavailable];
         let reporter = registry.add_reporter(Duration::ZERO).judging(&kinds);
         loop {

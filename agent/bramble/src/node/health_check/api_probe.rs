@@ -9,7 +9,7 @@ use axum::body::Body;
 use bramble_control_plane::peers::node_client::NodeClient;
 use http::Request;
 use k8s_openapi::api::core::v1::Node;
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::{FaultImpact, NodeFault, ProblemKind, Remedy, RemedyCommand};
 use tokio::time::timeout;
 
 /// Conditions of a Node that keep new pods away and evict running ones.

@@ -19,8 +19,6 @@ use floating_address::AddressSection;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
-use crate::maintenance::ledger::LedgerService;
-use crate::maintenance::notifier::{NotifierTask, OwnOutageReport};
 use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
 use crate::names::multicast_names::MulticastNames;
@@ -30,6 +28,8 @@ use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
 };
+use problem_service::LedgerService;
+use problem_service::{NotifierTask, OwnOutageReport};
 
 /// How often a node whose disk is full tries to save new address ranges.
 const RANGE_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -63,7 +63,7 @@ impl NodeStarter<'_> {
                 site_hosts: self.progress.ingress.subscribe_to_local_hosts(),
                 floating_addresses: self.floating_addresses.clone(),
                 roster: self.plane.roster.clone(),
-                faults: self.spawner.faults.objects.clone(),
+                faults: self.spawner.faults.clone(),
             };
             self.spawner.spawn_until_shutdown(multicast_names.run());
             self.spawner.spawn_until_shutdown(member_discovery.search_when_leader_is_unreachable(address));
@@ -212,8 +212,7 @@ impl NodeStarter<'_> {
             ] {
                 let (node_name, access) = (self.state.member.name.clone(), self.plane.administrator_access());
                 self.spawner.spawn_until_shutdown(
-                    ManifestDirectory { path, kind, node_name, access }
-                        .run(self.spawner.faults.objects.clone()),
+                    ManifestDirectory { path, kind, node_name, access }.run(self.spawner.faults.clone()),
                 );
             }
         }
@@ -231,7 +230,7 @@ impl NodeStarter<'_> {
 
     pub(super) fn start_update_window(
         &self,
-        problems: dashboard::ProblemFinder,
+        problems: problem_finder::ProblemFinder,
         backups: Arc<auto_backup::BackupService>,
         state_fetcher: StateFetcher,
         raft_status: &watch::Receiver<RaftStatus>,
@@ -243,7 +242,7 @@ impl NodeStarter<'_> {
             access: self.plane.administrator_access(),
             raft_status: raft_status.clone(),
             problems,
-            faults: self.spawner.faults.objects.clone(),
+            faults: self.spawner.faults.clone(),
             backups,
             state_fetcher,
             state_copies: StateCopies::new(self.files.state_copies_directory(), self.state),
@@ -297,7 +296,7 @@ impl NodeStarter<'_> {
             raft_status: raft_status.clone(),
             ledger,
             members: self.plane.members.clone(),
-            faults: self.spawner.faults.objects.clone(),
+            faults: self.spawner.faults.clone(),
             own_report,
             outage_file: self.config.data_dir.join("reported-outage.json"),
             clock_origin: std::time::Instant::now(),

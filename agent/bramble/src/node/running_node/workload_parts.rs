@@ -1,6 +1,5 @@
 //! Starts the parts of a node that run pods and serve them, and the status pages.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,7 +7,6 @@ use anyhow::Result;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::membership::member_sync;
 use cluster::raft_status::RaftStatus;
-use ipnet::IpNet;
 use kubelet::{CertificateExpiry, Kubelet};
 use network_policy::SitePorts;
 use runtime::ContainerRuntime;
@@ -19,20 +17,16 @@ use tokio::sync::{Notify, watch};
 use upgrade::{NodeUpgrader, run_update_checks};
 
 use super::NodeStarter;
-use crate::maintenance::ledger::LedgerService;
+use super::health_parts::ClientAddressNetworks;
 use crate::names::cluster_dns::ClusterDns;
-use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
 use crate::networking::home_network::HomeNetworkTask;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
-use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::sites::ingress_rules;
-use crate::networking::unreachable_nodes;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
-use crate::node::self_test::NodeSelfTest;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
@@ -40,9 +34,9 @@ use crate::ports::status_certificates::StatusCertificates;
 use crate::ports::status_pages::{NodeMetrics, StatusPageParts, agent_log_router};
 use crate::ports::status_port;
 use crate::ports::usage_reports::{KubeletStatistics, OwnUsageReport, UsageReportCollector};
-
-/// The networks whose pods see the addresses of clients.
-type ClientAddressNetworks = watch::Receiver<BTreeSet<IpNet>>;
+use detectors::NodeSelfTest;
+use peer_probes::PodPathProber;
+use problem_service::LedgerService;
 
 impl NodeStarter<'_> {
     pub(super) async fn detect_service_connections(&self) -> ServiceConnections {
@@ -83,26 +77,6 @@ impl NodeStarter<'_> {
         self.start_home_network(&pod_network_controller, site_ports.clone());
         let policy_client = self.client.with_progress(&self.progress.policies);
         self.spawner.spawn_until_shutdown(policy_enforcer.run(policy_client, site_ports));
-        let client_address_networks = watch::Sender::default();
-        let client_address_receiver = client_address_networks.subscribe();
-        let (network, probe_port) = (pod_network.clone(), self.config.kubelet_port);
-        let check_networks = move || {
-            let network = network.clone();
-            async move { Some(network.wait_until_up().await.ok()?.client_address_networks(probe_port).await) }
-        };
-        self.spawner.spawn_until_shutdown(client_addresses::publish_client_address_networks(
-            check_networks,
-            pod_network_controller.subscribe_to_tunnel_networks(),
-            pod_network_controller.subscribe_to_node_changes(),
-            client_address_networks,
-        ));
-        let network = pod_network.clone();
-        self.spawner.spawn_until_shutdown(unreachable_nodes::publish_unreachable_networks(
-            move |peer| unreachable_nodes::check_node(network.current_network(), peer, probe_port),
-            pod_network_controller.subscribe_to_other_nodes(),
-            raft_status.clone(),
-            self.unreachable_networks.clone(),
-        ));
         self.spawner.spawn_until_shutdown(member_sync::refresh_member_list(
             self.plane.client.clone(),
             self.plane.roster.clone(),
@@ -117,8 +91,8 @@ impl NodeStarter<'_> {
             self.progress.ingress_rules.clone(),
             self.spawner.faults.clone(),
         ));
-        let other_nodes = pod_network_controller.subscribe_to_other_nodes();
-        let prober = self.start_pod_path_prober(&pod_network, other_nodes, raft_status);
+        let (client_address_receiver, prober) =
+            self.start_peer_probes(&pod_network, &pod_network_controller, raft_status);
         if let Some(saved_range) = self.state.pod_cidr {
             self.spawner.spawn_until_shutdown(request_restart_for_new_pod_range(
                 saved_range,
@@ -171,7 +145,7 @@ impl NodeStarter<'_> {
         let own_report = OwnMachineReport {
             monitor: metrics.machine.clone(),
             list_faults: Arc::new(move || reported_faults.list()),
-            object_faults: self.spawner.faults.objects.clone(),
+            object_faults: self.spawner.faults.clone(),
         };
         let machine_reports = Arc::new(MachineReportCollector {
             own_report: own_report.clone(),
@@ -199,10 +173,12 @@ impl NodeStarter<'_> {
             Arc::new(pod_network.clone()),
         );
         let self_test = NodeSelfTest {
-            config: self.config.clone(),
+            data_dir: self.config.data_dir.clone(),
+            run_dir: self.config.run_dir.clone(),
+            cgroup_root: self.config.cgroup_root.clone(),
             kubelet: kubelet_server.clone(),
             runtime,
-            network: pod_network.clone(),
+            network: pod_network.network.clone(),
             store_status: self.plane.store.status(),
             faults: self.spawner.faults.clone(),
         };
@@ -248,7 +224,7 @@ impl NodeStarter<'_> {
             self.client.clone(),
             Box::new(MemberConnector(self.plane.members.clone())),
             kubelet.pod_cgroup_parents(),
-            self.spawner.faults.objects.clone(),
+            self.spawner.faults.clone(),
         );
         kubelet.use_copy_service(&service);
         self.spawner
@@ -321,7 +297,7 @@ impl NodeStarter<'_> {
             watch_health: self.watch_health.clone(),
             load_balancer_addresses: self.floating_addresses.load_balancers.clone(),
             metrics: metrics.proxy.clone(),
-            faults: self.spawner.faults.objects.clone(),
+            faults: self.spawner.faults.clone(),
             ..proxy::ProxyConfig::new(
                 name,
                 pod_network.service_cidrs.clone(),
@@ -358,7 +334,7 @@ impl NodeStarter<'_> {
             roster: self.plane.roster.clone(),
             watch_health: self.watch_health.clone(),
             metrics: metrics.dns.clone(),
-            faults: self.spawner.faults.objects.clone(),
+            faults: self.spawner.faults.clone(),
         };
         self.spawner.spawn_with_restart("dns", move |shutdown| cluster_dns.clone().run(shutdown));
     }
@@ -369,10 +345,18 @@ impl NodeStarter<'_> {
         health_check: &NodeHealthCheck,
         usage: UsageReportCollector,
         metrics: &NodeMetrics,
-    ) -> Result<(dashboard::ProblemFinder, Arc<dashboard::SessionStore>)> {
+    ) -> Result<(problem_finder::ProblemFinder, Arc<dashboard::SessionStore>)> {
         let certificates = StatusCertificates::new(self.plane.tls.kubelet_server.subscribe());
         self.spawner
             .spawn_until_shutdown(certificates.clone().follow(self.client.clone(), self.settings.clone()));
+        let problems = problem_finder::ProblemFinder {
+            watcher: problem_finder::ClusterWatcher::new(
+                self.client.clone(),
+                health_check.raft_status.clone(),
+            ),
+            machine_reports: health_check.machine_reports.clone(),
+            usage: Arc::new(usage),
+        };
         let parts = StatusPageParts {
             certificates: certificates.published.subscribe(),
             config: self.config,
@@ -381,14 +365,12 @@ impl NodeStarter<'_> {
             client: &self.plane.client,
             tls: &self.plane.tls,
             store: &self.plane.store,
-            machine_reports: health_check.machine_reports.clone(),
-            usage: Arc::new(usage),
-            raft_status: health_check.raft_status.clone(),
+            problems: problems.clone(),
             cluster_keys: &self.plane.cluster_keys,
             cluster_domain: &self.state.settings.domain,
             metrics,
         };
-        let dashboard::StatusPages { router, problems, sessions } = parts.into_pages();
+        let dashboard::StatusPages { router, sessions } = parts.into_pages();
         self.spawner.tasks.spawn(status_port::serve_status_port(
             listener,
             certificates.server_config()?,
@@ -452,7 +434,7 @@ impl NodeStarter<'_> {
             devices: self.config.device_settings()?,
             pod_swap: self.config.pod_swap,
             allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
-            object_faults: self.spawner.faults.objects.clone(),
+            object_faults: self.spawner.faults.clone(),
             static_pod_path: Some(self.config.static_pod_path.clone())
                 .filter(|path| !path.as_os_str().is_empty()),
             ..kubelet::KubeletConfig::default()

@@ -2,7 +2,7 @@
 
 use agent_socket::ProgressReporter;
 use k8s_openapi::api::core::v1::Node;
-use machine_monitor::UpdateImpact::{Blocks, BlocksIfNew};
+use problem_kinds::UpdateImpact::{Blocks, BlocksIfNew};
 use serde_json::{Value, json};
 
 use super::*;

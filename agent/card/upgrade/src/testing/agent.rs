@@ -5,8 +5,8 @@ use std::time::Instant;
 use agent_socket::{ListedProblem, ProblemList, ProgressReporter};
 use api_client::ApiClient;
 use jiff::{SignedDuration, Timestamp};
-use machine_monitor::UpdateImpact;
 use parking_lot::Mutex;
+use problem_kinds::UpdateImpact;
 use update_bundle::TrustedKeys;
 
 use super::cluster::SimulatedCluster;

@@ -8,7 +8,7 @@ use api_client::{ApiClient, ResourceApi};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::ListParams;
-use machine_monitor::ProblemSeverity;
+use problem_kinds::ProblemSeverity;
 use sys::format_error_chain;
 use update_bundle::TrustedKeys;
 

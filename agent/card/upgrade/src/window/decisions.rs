@@ -8,7 +8,7 @@ use api_client::node::is_node_ready;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::UpdateImpact;
+use problem_kinds::UpdateImpact;
 
 use super::record::{NodeUpdate, RunningUpdate};
 use super::result::{UpdateBackup, UpdateOutcome, UpdateResult};

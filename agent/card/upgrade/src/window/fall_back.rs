@@ -11,7 +11,7 @@ use agent_socket::{ListedProblem, ProblemList};
 use api_client::ApiClient;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
-use machine_monitor::{ProblemSeverity, UpdateImpact};
+use problem_kinds::{ProblemSeverity, UpdateImpact};
 use serde_json::json;
 
 use super::decisions::{ApplicationState, SETTLING_TIME, describe_new_versions};

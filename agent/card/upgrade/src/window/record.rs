@@ -8,7 +8,7 @@ use api_client::{ApiClient, ApiError, ResourceApi};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube_core::ObjectMeta;
-use machine_monitor::{ObjectFault, Remedy, RemedyCommand, scale_problem_delay};
+use problem_kinds::{ObjectFault, Remedy, RemedyCommand, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use update_bundle::{ReleaseNotice, SystemVersion};
 

@@ -2,8 +2,8 @@
 
 use agent_socket::{ProblemList, ProgressReporter};
 use jiff::SignedDuration;
-use machine_monitor::ProblemSeverity;
-use machine_monitor::UpdateImpact::{Blocks, BlocksAfterBackup, BlocksIfNew, Harmless};
+use problem_kinds::ProblemSeverity;
+use problem_kinds::UpdateImpact::{Blocks, BlocksAfterBackup, BlocksIfNew, Harmless};
 use update_bundle::ReleaseNotice;
 
 use super::decisions::find_risks;

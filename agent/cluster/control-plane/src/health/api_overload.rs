@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
-
-use crate::health::fault_registry::FaultRegistry;
 
 /// How long the fault stays after the last refusal, so that an administrator sees a client that retries rarely.
 const FAULT_DURATION: Duration = Duration::from_secs(300);

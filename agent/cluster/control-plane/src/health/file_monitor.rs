@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind};
 
-use crate::health::fault_registry::FaultRegistry;
 use crate::state::node_files::NodeFiles;
 
 /// A check only reads a few kilobytes.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use machine_monitor::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

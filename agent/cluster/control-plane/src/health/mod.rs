@@ -1,7 +1,6 @@
 //! What keeps a node or its store from working, and which nodes are alive.
 
 pub mod api_overload;
-pub mod fault_registry;
 pub mod file_monitor;
 pub mod membership_loss;
 pub mod node_health;

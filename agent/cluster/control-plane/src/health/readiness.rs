@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use apiserver::{ReadinessCheck, ReadinessSource};
-use machine_monitor::{FaultImpact, NodeFault};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault};
 
-use crate::health::fault_registry::FaultRegistry;
 use crate::state::member_roster::MemberRoster;
 
 pub fn api_readiness(
@@ -43,7 +42,7 @@ fn failed_check(fault: &NodeFault, is_only_node: bool) -> Option<ReadinessCheck>
 
 #[cfg(test)]
 mod tests {
-    use machine_monitor::{ProblemKind, Remedy};
+    use problem_kinds::{ProblemKind, Remedy};
 
     use super::*;
 

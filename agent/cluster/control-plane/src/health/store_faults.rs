@@ -3,12 +3,10 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use machine_monitor::{FaultImpact, NodeFault, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use store::{DiskWriteFailure, StoreStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-
-use crate::health::fault_registry::FaultRegistry;
 
 /// A busy SD card can take several seconds for a write.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);

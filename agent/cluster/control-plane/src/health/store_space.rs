@@ -6,11 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use machine_monitor::{FaultImpact, NodeFault, PhysicalTask, ProblemKind, Remedy};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, PhysicalTask, ProblemKind, Remedy};
 use serde::Deserialize;
 use store::{DiskSpace, Kv, Store, StoreSpace, StoreStatus};
 
-use crate::health::fault_registry::FaultRegistry;
 use crate::state::member_roster::MemberRoster;
 
 const MIB: u64 = 1 << 20;

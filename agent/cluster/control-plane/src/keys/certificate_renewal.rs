@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use cluster::key_sync::NodeCertificates;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 

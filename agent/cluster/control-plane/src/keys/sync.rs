@@ -12,7 +12,7 @@ use cluster::members::ClusterMember;
 use cluster::pki;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use serde::de::DeserializeOwned;
 use store::Store;
 use sys::Backoff;
@@ -97,7 +97,7 @@ impl SyncState {
 }
 
 impl KeySync {
-    pub async fn run(self, faults: ObjectFaultRegistry) {
+    pub async fn run(self, faults: FaultRegistry) {
         // A trial system may be rolled back, and the earlier agent might neither decrypt the state nor renew
         // certificates.
         upgrade::wait_until_trial_ends().await;

@@ -9,6 +9,8 @@ use store::Kv;
 use sys::Backoff;
 use tokio::time::sleep;
 
+use super::store_waits::wait_for_change;
+
 /// Pauses after a failure. They double after each.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -22,9 +24,7 @@ pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings, kv:
     loop {
         let revision = kv.revision();
         update_until_done(&client, settings).await;
-        if let Ok(mut changes) = kv.watch(cluster_settings::OBJECT_STORE_KEY, revision) {
-            changes.next().await;
-        }
+        wait_for_change(&kv, cluster_settings::OBJECT_STORE_KEY, revision).await;
         sleep(MIN_RETRY_DELAY).await;
     }
 }

@@ -2,11 +2,9 @@
 
 pub mod added_ipv6_ranges;
 pub mod addon_updates;
-pub mod denied_access;
-pub mod failing_webhooks;
 pub mod leadership_watch;
 pub mod renumbering;
 pub mod runtime_watchdog;
+pub mod store_waits;
 pub mod tasks;
 pub mod transfer;
-pub mod unready_resources;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use certificate_rules::SiteSnapshot;
 use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
 use futures::FutureExt;
-use machine_monitor::ObjectFaultRegistry;
+use problem_kinds::FaultRegistry;
 use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn};
 use sys::task_span;
 use tokio::sync::watch;
@@ -21,10 +21,7 @@ use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::maintenance::maintain_cluster_keys;
 use crate::leader::added_ipv6_ranges::store_ipv6_ranges;
 use crate::leader::addon_updates::keep_addons_updated;
-use crate::leader::denied_access::report_denied_access;
-use crate::leader::failing_webhooks::report_failing_webhooks;
 use crate::leader::renumbering::keep_objects_in_wanted_ranges;
-use crate::leader::unready_resources::report_unready_resources;
 use crate::options::ControlPlaneOptions;
 use crate::peers::node_client;
 use crate::settings::ControlPlaneSettings;
@@ -62,7 +59,7 @@ pub struct LeaderTasks {
     pub cluster_keys: ClusterKeys,
     /// The certificates of the cluster's CAs in PEM.
     pub ca_certificates: watch::Receiver<String>,
-    pub faults: ObjectFaultRegistry,
+    pub faults: FaultRegistry,
     pub sites: watch::Sender<SiteSnapshot>,
 }
 
@@ -78,7 +75,6 @@ impl LeaderTasks {
             tracing::debug!("became leader");
             let term_end = shutdown.child_token();
             let mut tasks = self.spawn_tasks(&term_end);
-            let _finder = report_denied_access(self.api_server.clone(), &self.faults);
             let task_failed = tokio::select! {
                 // The tasks also end at a shutdown, which is not a failure.
                 biased;
@@ -108,15 +104,6 @@ impl LeaderTasks {
             self.node_health.clone().follow_heartbeats(lease_store, member_names),
         );
         spawn_for_term(&mut tasks, term_end, self.clone().manage_voters());
-        let (store, decrypted_store) = (Arc::new(self.store.clone()), Arc::new(self.cluster_keys.kv.clone()));
-        spawn_for_term(
-            &mut tasks,
-            term_end,
-            report_unready_resources(store, decrypted_store, self.faults.clone()),
-        );
-        let webhooks =
-            report_failing_webhooks(self.api_server.clone(), self.store.clone(), self.faults.clone());
-        spawn_for_term(&mut tasks, term_end, webhooks);
         spawn_for_term(&mut tasks, term_end, keep_objects_in_wanted_ranges(self.store.clone()));
         spawn_for_term(
             &mut tasks,

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cluster::storage_keys::{StorageKeyError, StorageKeys};
-use machine_monitor::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 use store::Store;
 use sys::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::health::fault_registry::FaultRegistry;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::peers::raft_status::choose_next_leader;
 use crate::recovery::state_copies::storage_keys_in_copies;

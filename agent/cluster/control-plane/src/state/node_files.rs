@@ -13,8 +13,8 @@ use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CertificateAndKey};
 use cluster::storage_keys::StorageKeys;
-use machine_monitor::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use parking_lot::Mutex;
+use problem_kinds::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use serde::{Deserialize, Serialize};
 use state_file::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
 

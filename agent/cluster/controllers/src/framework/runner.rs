@@ -8,7 +8,7 @@ use kube_core::{
     DynamicObject, PartialObjectMeta,
     discovery::{Scope, verbs},
 };
-use machine_monitor::ObjectFaultReporter;
+use problem_kinds::ObjectFaultReporter;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;

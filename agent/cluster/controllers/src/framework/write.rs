@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use resources::Disruption;
 use serde_json::{Value, json};
 

@@ -204,7 +204,6 @@ impl RequestHandler {
         };
         let find_on_port = |port: u16| table.ports.get(&port)?.find_route_for_client(&host, &facts);
         let Some(mut route) = find_on_port(connection.port) else {
-            self.outcomes.record_unrouted_request(client, connection.port, &host, &path);
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
         if let Some(met_rules) = request.extensions().get::<HandshakeRules>()

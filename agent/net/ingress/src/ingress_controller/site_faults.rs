@@ -8,11 +8,11 @@ use ingress_server::routing::table::{PortRoutes, has_host_name};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use machine_monitor::{
-    ObjectFault, ObjectFaultFinder, ObjectFaultRegistry, ObjectFaultReporter, OwnerInput, ProblemKind,
+use parking_lot::Mutex;
+use problem_kinds::{
+    FaultRegistry, ObjectFault, ObjectFaultFinder, ObjectFaultReporter, OwnerInput, ProblemKind,
     ProblemSeverity, Remedy, RemedyCommand, scale_problem_delay,
 };
-use parking_lot::Mutex;
 use resources::rules::ingress_classes::ingress_class_name;
 use x509_parser::parse_x509_certificate;
 
@@ -46,7 +46,7 @@ pub(crate) struct SiteFaults {
 }
 
 impl SiteFaults {
-    pub fn new(registry: &ObjectFaultRegistry) -> Self {
+    pub fn new(registry: &FaultRegistry) -> Self {
         let certificates: Arc<Mutex<Vec<ServedCertificate>>> = Arc::default();
         let served = certificates.clone();
         let expiry_finder = registry.add_finder(move || {
@@ -186,7 +186,7 @@ pub(crate) fn find_gateway_faults(
 
 /// Reports the sites that belong to no controller at all, because their class or their Gateway does not exist.
 pub(crate) fn report_unserved_sites(
-    registry: &ObjectFaultRegistry,
+    registry: &FaultRegistry,
     objects: Arc<RouteObjectWatch>,
 ) -> ObjectFaultFinder {
     registry.add_finder(move || {

@@ -1,7 +1,7 @@
 //! Which mistakes in objects become faults.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use problem_kinds::{FaultRegistry, ObjectFault};
 use serde_json::{Value, json};
 
 use super::fixture::{BuiltRoutes, TestObjects, build_routes};
@@ -107,7 +107,7 @@ fn certificate_expires_soon_relative_to_its_lifetime() {
         let fault = find_expiry_fault(&built.certificates[0], now.parse().unwrap());
         assert_eq!(fault.as_ref().map(|fault| fault.reason.as_str()), expected, "{now}");
 
-        let registry = ObjectFaultRegistry::default();
+        let registry = FaultRegistry::default();
         let site_faults = SiteFaults::new(&registry);
         site_faults.set(Vec::new(), built.certificates);
         assert_eq!(summarize(&registry.list()), ["Ingress d/shop CertificateExpired"]);

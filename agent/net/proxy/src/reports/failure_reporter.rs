@@ -8,7 +8,7 @@ use std::time::Duration;
 use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
-use machine_monitor::{ObjectFault, ObjectFaultRegistry, ObjectFaultReporter, ProblemKind, Remedy};
+use problem_kinds::{FaultRegistry, ObjectFault, ObjectFaultReporter, ProblemKind, Remedy};
 use sys::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -41,7 +41,7 @@ pub(crate) struct BindFailureReporter {
 }
 
 impl BindFailureReporter {
-    pub(crate) fn new(events: EventRecorder, node: &str, faults: &ObjectFaultRegistry) -> Self {
+    pub(crate) fn new(events: EventRecorder, node: &str, faults: &FaultRegistry) -> Self {
         Self {
             events,
             warnings: faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::KeepsWarning]),
@@ -218,7 +218,7 @@ mod tests {
             Ok::<_, Infallible>(Response::new(Full::<Bytes>::from("{}")))
         }));
         let (events, _event_writer) = EventRecorder::new(client);
-        let mut reporter = BindFailureReporter::new(events, "n1", &ObjectFaultRegistry::default());
+        let mut reporter = BindFailureReporter::new(events, "n1", &FaultRegistry::default());
         for _ in 0..3 {
             let start = Instant::now();
             reporter.schedule_retry(Duration::from_secs(5));
@@ -245,7 +245,7 @@ mod tests {
         }));
         let (events, event_writer) = EventRecorder::new(client);
         tokio::spawn(event_writer);
-        (BindFailureReporter::new(events, "n1", &ObjectFaultRegistry::default()), requests)
+        (BindFailureReporter::new(events, "n1", &FaultRegistry::default()), requests)
     }
 
     fn conflict_at(port: u16) -> FrontendConflict {

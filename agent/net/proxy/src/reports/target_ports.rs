@@ -7,9 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use machine_monitor::{
-    ObjectFault, ObjectFaultRegistry, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
-    scale_problem_delay,
+use problem_kinds::{
+    FaultRegistry, ObjectFault, ProblemKind, ProblemSeverity, Remedy, RemedyCommand, scale_problem_delay,
 };
 use socket2::{SockFilter, SockRef};
 use tokio::net::TcpSocket;
@@ -43,7 +42,7 @@ type PodPort = (Box<str>, SocketAddr);
 /// Runs until the sender of `targets` is dropped.
 pub(crate) async fn report_target_ports(
     mut targets: watch::Receiver<Vec<LocalTarget>>,
-    registry: ObjectFaultRegistry,
+    registry: FaultRegistry,
 ) {
     let wrong_ports = registry.add_reporter(WRONG_PORT_DELAY).judging(&[ProblemKind::WrongTargetPort]);
     let unopened_ports = registry.add_reporter(CLOSED_PORT_DELAY).judging(&[ProblemKind::TargetPortClosed]);
@@ -276,7 +275,7 @@ mod tests {
             socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
             let targets =
                 list_targets(&[Some(socket.local_addr().unwrap().port())], &[], &endpoint("n1", true));
-            let (registry, (_sender, receiver)) = (ObjectFaultRegistry::default(), watch::channel(targets));
+            let (registry, (_sender, receiver)) = (FaultRegistry::default(), watch::channel(targets));
             tokio::spawn(report_target_ports(receiver, registry.clone()));
             sleep(WRONG_PORT_DELAY + RETRY_INTERVAL).await;
             assert_eq!(registry.list().len(), 1);

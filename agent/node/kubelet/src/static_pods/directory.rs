@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use machine_monitor::ObjectFault;
+use problem_kinds::ObjectFault;
 use sys::DirectoryWatch;
 use tokio::sync::{mpsc, watch};
 

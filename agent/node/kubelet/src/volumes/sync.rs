@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind, ProblemSeverity, Remedy};
+use problem_kinds::{ObjectFault, ProblemKind, ProblemSeverity, Remedy};
 use tokio::sync::watch;
 
 use crate::error_message::ErrorMessage;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine_monitor::{
+use problem_kinds::{
     ObjectFault, ObjectFaultReporter, PhysicalTask, ProblemKind, Remedy, RemedyCommand, UpdateImpact,
 };
 use sys::format_error_chain;
@@ -206,7 +206,7 @@ mod tests {
     use api_client::EventRecorder;
     use api_client::testing::FakeApiServer;
     use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-    use machine_monitor::ObjectFaultRegistry;
+    use problem_kinds::FaultRegistry;
 
     use super::*;
     use crate::service::{PeerStream, VolumePeers};
@@ -227,7 +227,7 @@ mod tests {
         copy_node: Option<&str>,
         duration: Duration,
     ) -> Vec<String> {
-        let (api, faults) = (FakeApiServer::new(), ObjectFaultRegistry::default());
+        let (api, faults) = (FakeApiServer::new(), FaultRegistry::default());
         let (volumes, peers) = (LocalVolumes::new(state_dir), Box::new(SilentPeers));
         let service = VolumeCopyService::new(volumes, api.client(), peers, Vec::new(), faults.clone());
         service.copy_permits.forget_permits(usize::MAX);

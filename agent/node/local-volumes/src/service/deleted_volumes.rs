@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use sys::format_error_chain;
 use volume_rules::{LocalVolume, RETENTION_TICK, StoredVolume};
 

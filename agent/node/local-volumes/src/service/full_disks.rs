@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disk_space::{FreeSpace, GrowthSample, SpaceNeed, device_of, make_room, usage_beyond};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use sys::{DiskUsage, format_size};
 use tokio::sync::watch;
 use volume_rules::LocalVolume;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api_client::{ApiEvent, EventRecorder};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use machine_monitor::ObjectFaultReporter;
+use problem_kinds::ObjectFaultReporter;
 use sys::{Backoff, doubled_delay, format_error_chain};
 use tokio::time::Instant;
 use volume_copy::{CopyChannel, CopyError, CopyStatistics, StartedCopy, send_copies};

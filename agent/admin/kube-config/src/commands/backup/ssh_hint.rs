@@ -1,6 +1,6 @@
 //! Tells the owner how to authorize this node's key on an SFTP server.
 
-use machine_monitor::RemedyCommand;
+use problem_kinds::RemedyCommand;
 
 use super::target::SSH_KEY_PATH;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_socket::AgentInfo;
 use anyhow::Result;
-use machine_monitor::NodeFault;
+use problem_kinds::NodeFault;
 use tokio::time::{Instant, sleep};
 
 use crate::agent_request::request_agent_info;
@@ -42,7 +42,7 @@ fn check_agent_info(info: &AgentInfo, excluded: &[String]) -> Result<(), Unhealt
 
 #[cfg(test)]
 mod tests {
-    use machine_monitor::{FaultImpact, ProblemKind, Remedy};
+    use problem_kinds::{FaultImpact, ProblemKind, Remedy};
     use serde_json::json;
 
     use super::*;

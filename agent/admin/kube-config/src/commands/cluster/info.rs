@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_socket::{AgentInfo, AgentRole, ProblemList, ProblemQuery, call_agent, describe_age};
 use anyhow::Result;
 use auto_backup::format_local_time;
-use machine_monitor::NodeFault;
+use problem_kinds::NodeFault;
 use procfs::Current;
 use serde::Serialize;
 use tokio::time::timeout;

@@ -27,7 +27,8 @@ use std::process::ExitCode;
 use agent_socket::{AgentInfo, command_as_root};
 use anyhow::Result;
 use clap::Args;
-use machine_monitor::{MachineReport, NodeFault};
+use machine_monitor::MachineReport;
+use problem_kinds::NodeFault;
 use serde::Serialize;
 
 use crate::agent_request::{AgentCommandError, request_agent_info};

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Service;
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::{ObjectFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 
 use super::address_pool::find_pool_refusal;
 use super::{

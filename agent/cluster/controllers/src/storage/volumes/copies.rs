@@ -7,7 +7,7 @@ use api_client::node::{has_failed_disk, is_node_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{

@@ -9,7 +9,7 @@ use std::time::Duration;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
 use resources::DISRUPTION_TARGET;
 use resources::rules::storage::{bound_volume_name, pod_claim_names};
 use scheduler::{CLAIM_DELETION_ANNOTATION, CLAIM_DELETION_POSTPONED};

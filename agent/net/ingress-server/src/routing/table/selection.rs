@@ -164,10 +164,6 @@ impl PortRoutes {
         self.find_route(host, &RequestFacts { path, query: None, method: &Method::GET, headers, traefik })
     }
 
-    pub fn first_route_of_exact_host(&self, host: &str) -> Option<&Arc<Route>> {
-        self.routes.get_exact(host)?.first()
-    }
-
     pub fn find_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
         self.routes.matches(host).fold(None, |chosen: Option<&Arc<Route>>, (labels, routes)| {
             let has_better_route = |chosen: &Arc<Route>| {

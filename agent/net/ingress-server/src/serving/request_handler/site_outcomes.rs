@@ -6,10 +6,9 @@
 mod fault_texts;
 mod page_history;
 mod request_history;
-mod unrouted_requests;
 
 use std::fs::File;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,15 +19,14 @@ use futures::future::join_all;
 use http::header::{HOST, LOCATION, SET_COOKIE, USER_AGENT};
 use http::{Method, Request, Response, StatusCode, Uri};
 use k8s_openapi::api::core::v1::Service;
-use machine_monitor::{ObjectFault, ProblemKind, scale_problem_delay};
 use parking_lot::Mutex;
+use problem_kinds::{ObjectFault, ProblemKind, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use self::fault_texts::{describe_failed_page, describe_failed_requests, find_service, new_route_fault};
 use self::page_history::{PageHistory, PageSymptom, PageVisit, VisitResult};
 use self::request_history::{ROUND_INTERVAL, RequestHistory, RequestResult, hash_path};
-use self::unrouted_requests::UnroutedRequests;
 use super::forwarding::{EndpointCandidates, prepare_request_head};
 use super::{RequestHandler, RoutedRequest};
 use crate::routing::backend::WeightedBackend;
@@ -103,7 +101,6 @@ fn running_backend(route: &Route) -> Option<&WeightedBackend> {
 pub struct SiteOutcomes {
     has_suspects: AtomicBool,
     suspects: Mutex<Vec<SuspectRoute>>,
-    unrouted: Mutex<UnroutedRequests>,
     /// Keeps the failing routes across a reboot. It stays open, because the confined process cannot open it again.
     file: Option<Arc<File>>,
 }
@@ -245,7 +242,6 @@ impl SiteOutcomes {
         Self {
             has_suspects: AtomicBool::new(!suspects.is_empty()),
             suspects: Mutex::new(suspects),
-            unrouted: Mutex::default(),
             file: file.ok().map(Arc::new),
         }
     }
@@ -269,19 +265,14 @@ impl SiteOutcomes {
         }
     }
 
-    pub(super) fn record_unrouted_request(&self, client: IpAddr, port: u16, host: &str, path: &str) {
-        if home_network::is_local_address(client) {
-            self.unrouted.lock().record_request(port, host, path);
-        }
-    }
-
     fn failing_routes(&self) -> Vec<SuspectRoute> {
         self.suspects.lock().iter().filter(|suspect| suspect.is_failing()).cloned().collect()
     }
 
     pub fn list_faults(&self, table: &RoutingTable, services: &[Arc<Service>]) -> Vec<ObjectFault> {
-        let mut faults = self.unrouted.lock().list_faults(table, services);
-        faults.extend(self.failing_routes().iter().filter_map(|suspect| suspect.describe(table, services)));
+        let mut faults = Vec::from_iter(
+            self.failing_routes().iter().filter_map(|suspect| suspect.describe(table, services)),
+        );
         // The registry keeps one fault for each object, which has to be the fault of its worst route.
         let object = |fault: &ObjectFault| {
             [&fault.kind, &fault.namespace, &fault.name, &fault.reason].map(String::clone)
@@ -293,7 +284,6 @@ impl SiteOutcomes {
 
     /// Returns whether a route has begun or ceased to fail.
     fn finish_round(&self, table: &RoutingTable) -> bool {
-        self.unrouted.lock().finish_round(table);
         let (mut suspects, mut has_changed) = (self.suspects.lock(), false);
         suspects.retain_mut(|suspect| {
             let (was_failing, route) = (suspect.is_failing(), suspect.find_route(table));

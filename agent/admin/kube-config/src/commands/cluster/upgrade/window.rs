@@ -106,7 +106,7 @@ fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
         .map_or_else(|| result.time.to_zoned(TimeZone::system()), |window| window.local_time(result.time));
     println!("result of {}: {}", time.strftime(TIME_FORMAT), result.message);
     if let Some(version) = result.notices.last() {
-        let command = machine_monitor::RemedyCommand::new("kube-config upgrade --agree").arg(version);
+        let command = problem_kinds::RemedyCommand::new("kube-config upgrade --agree").arg(version);
         println!("{}\nTo let the update run: {command}", result.detail);
     } else if !result.detail.is_empty() {
         println!("cause: {}", result.detail);

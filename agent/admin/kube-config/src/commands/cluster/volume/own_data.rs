@@ -83,7 +83,7 @@ fn format_unpack_command(archive: &Path) -> Result<String> {
     // tar would take a relative name with a colon for a file on another host.
     let archive = std::path::absolute(archive)?.display().to_string();
     let directory = format!("{archive}.files");
-    let [archive, directory] = [archive, directory].map(machine_monitor::CommandArgument::Text);
+    let [archive, directory] = [archive, directory].map(problem_kinds::CommandArgument::Text);
     Ok(format!(
         "mkdir {directory} && tar --numeric-owner --xattrs --xattrs-include='*' -xf {archive} -C {directory}"
     ))

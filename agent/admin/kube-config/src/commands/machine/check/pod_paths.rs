@@ -34,6 +34,13 @@ fn describe_paths(paths: &[PodPath]) -> Vec<CheckResult> {
         {
             results.push(CheckResult::unknown(NAME, format!("those of {node} cannot be tested: {reason}")));
         }
+        if let PodPathResult::Probed(PodPathProbe { slow_download_kbits: Some(speed), .. }) = &path.result {
+            results.push(CheckResult::warning(
+                NAME,
+                format!("the link from {} to {} carries at most {speed} kbit/s", path.to, path.from),
+                "unless a transfer is running, check the Wi-Fi signal, cables, switch ports and bandwidth limits",
+            ));
+        }
         let Some(defect) = find_defect(&path.result) else { continue };
         let nodes = format!("from {} to {}", path.from, path.to);
         match defects.iter_mut().find(|(known_defect, _)| *known_defect == defect) {
@@ -131,6 +138,7 @@ mod tests {
             is_ipv6: false,
             largest_packet,
             firewall_nodes: Vec::new(),
+            slow_download_kbits: None,
         };
         PodPath { from: from.into(), to: to.into(), result: PodPathResult::Probed(probe) }
     }

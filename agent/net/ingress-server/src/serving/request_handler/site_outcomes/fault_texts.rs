@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use machine_monitor::ProblemSeverity::{Advice, AtRisk, Down};
-use machine_monitor::{ObjectFault, ProblemKind, Remedy, RemedyCommand};
+use problem_kinds::ProblemSeverity::{Advice, AtRisk, Down};
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand};
 
 use super::page_history::{FailedPage, PageSymptom};
 use super::request_history::{RequestHistory, RequestResult};

@@ -1,0 +1,80 @@
+//! Reports that names outside the cluster do not resolve. Only real lookups begin the fault, so a cluster that needs no
+//! outside names can stay offline. Probes confirm the fault and end it.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dns::DnsMetrics;
+use problem_kinds::{
+    FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, UpdateImpact,
+};
+
+/// Tests do not shorten it, because the retries of one lookup would then count as a lasting fault.
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// Lookups have to fail in this many intervals. On a node that was online, failed probes count too.
+const MIN_FAILED_INTERVALS: u32 = 3;
+/// A node that has never been online, and reports no fault, probes once in this many intervals.
+const OFFLINE_PROBE_INTERVALS: u64 = 15;
+/// A router needs a minute or two to restart.
+const FAULT_DELAY: Duration = Duration::from_secs(50);
+
+/// Runs until the future is dropped. `list_servers` returns the node's upstream name servers, and may block.
+pub async fn report_outside_names(
+    node: String,
+    config_file: PathBuf,
+    list_servers: impl Fn() -> Vec<SocketAddr> + Clone + Send + 'static,
+    metrics: Arc<DnsMetrics>,
+    registry: FaultRegistry,
+) {
+    let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::OutsideNamesFail]);
+    let (mut failed_lookups, mut failed_intervals) = (0, 0);
+    let mut was_online = false;
+    for interval in 0_u64.. {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let count = metrics.upstream.failed_lookups();
+        let has_new_failures = std::mem::replace(&mut failed_lookups, count) != count;
+        if has_new_failures || (was_online && failed_intervals > 0) {
+            failed_intervals += 1;
+        } else if was_online
+            || (failed_intervals < MIN_FAILED_INTERVALS && !interval.is_multiple_of(OFFLINE_PROBE_INTERVALS))
+        {
+            continue;
+        }
+        let servers = sys::run_blocking(list_servers.clone()).await;
+        if dns::probe_upstream_servers(&servers, &metrics).await {
+            (failed_intervals, was_online) = (0, true);
+            reporter.set([]);
+        } else if failed_intervals >= MIN_FAILED_INTERVALS {
+            let severity = if was_online { ProblemSeverity::AtRisk } else { ProblemSeverity::Advice };
+            reporter.set([describe_fault(&node, &config_file, &servers).with_severity(severity)]);
+        }
+    }
+}
+
+fn describe_fault(node: &str, config_file: &Path, servers: &[SocketAddr]) -> ObjectFault {
+    let addresses: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
+    let fact = match addresses.join(", ") {
+        list if list.is_empty() => format!("The node {node} knows no name server"),
+        list => format!("The node {node} gets no usable answer from its name servers ({list})"),
+    };
+    let file = config_file.display();
+    let remedy = Remedy::new()
+        .physical(
+            "Check the internet connection, and the router or other name server",
+            PhysicalTask::CheckServer,
+        )
+        .correct_file(
+            format!(
+                "To use another name server, set upstream_dns in {file} on {node}, and restart its agent"
+            ),
+            file,
+        )
+        .advise("If the cluster is meant to be offline, mute this problem")
+        .on_node(node);
+    ObjectFault::of_cluster(ProblemKind::OutsideNamesFail)
+        .with_explanation(format!("DNS names outside the cluster do not resolve. {fact}."))
+        .with_remedy(remedy)
+        .with_update_impact(UpdateImpact::Harmless)
+}
