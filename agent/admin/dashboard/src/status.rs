@@ -21,7 +21,7 @@ use problems::cluster_cache::{ApiOutage, ClusterCache, RowCache};
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use problems::{EventIndex, MAX_PROBLEMS, build_problem_list, collect_problems, explain_pod};
+use problems::{EventIndex, MAX_PROBLEMS, build_problem_list, explain_pod};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
@@ -216,8 +216,7 @@ impl DashboardStatus {
             pod.problem = explain_pod(pod, cache, &events);
             pod.usage = machines.pod_usage(pod);
         }
-        let observed = collect_problems(cache, raft, machines, jiff::Timestamp::now());
-        let list = build_problem_list(&observed, cache, raft, machines, ledger);
+        let (list, observed) = build_problem_list(cache, raft, machines, ledger, jiff::Timestamp::now());
         let mut problems = collect_problem_rows(observed, &list.problems);
         let failing = FailingObjects::new(&problems);
         let sites = collect_sites(cache, machines, &failing, filter);

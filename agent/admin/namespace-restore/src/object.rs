@@ -9,7 +9,7 @@ use serde_json::Value;
 pub(crate) type GroupResource<'a> = (&'a str, &'a str);
 
 /// The name of the ResourceQuota that marks an unfinished restore.
-pub const MARKER_NAME: &str = "bramble-unfinished-restore";
+pub const MARKER_NAME: &str = resources::rules::failure_texts::UNFINISHED_RESTORE;
 pub(crate) const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 pub(crate) const HELM_GROUP: &str = "helm.cattle.io";
 pub(crate) const CLAIMS: GroupResource<'_> = ("core", "persistentvolumeclaims");

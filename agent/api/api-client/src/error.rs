@@ -8,8 +8,8 @@ use tower::BoxError;
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// The server answered with an HTTP error status.
-    #[error("ApiError: {0} ({0:?})")]
-    Status(#[source] Box<Status>),
+    #[error(transparent)]
+    Status(Box<Status>),
     /// The server could not be reached, or the connection broke during the response.
     #[error("ServiceError: {0}")]
     Service(#[source] BoxError),

@@ -45,3 +45,13 @@ pub fn failed_self_test(node: &Node) -> Option<&NodeCondition> {
 pub fn has_failed_disk(node: &Node) -> bool {
     failed_self_test(node).is_some_and(|condition| condition.reason.as_deref() == Some(DISK_FAILED_REASON))
 }
+
+/// The annotation of a Node with the ID of the last boot that has ended in a reboot.
+pub const REBOOTED_FROM_ANNOTATION: &str = "bramble.io/rebooted-from";
+
+/// Whether the node has begun a reboot, and has not reported its next boot yet.
+pub fn is_node_rebooting(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    let ended_boot = node.metadata.annotations.as_ref().and_then(|all| all.get(REBOOTED_FROM_ANNOTATION));
+    info.is_some_and(|info| Some(&info.boot_id) == ended_boot)
+}

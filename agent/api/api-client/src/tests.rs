@@ -121,7 +121,7 @@ async fn error_responses_become_status_errors() {
         get(409, r#"{"kind": "Status", "code": 409, "reason": "Conflict", "message": "changed"}"#).await;
     assert_eq!(error.status_code(), Some(409));
     assert!(matches!(&error, ApiError::Status(status) if status.message == "changed"), "{error}");
-    assert!(error.to_string().starts_with("ApiError: changed: Conflict ("), "{error}");
+    assert_eq!(sys::format_error_chain(&error), "changed: Conflict");
     let error = get(502, "<html>no upstream</html>\n").await;
     assert!(
         matches!(&error, ApiError::Status(status) if status.code == 502 && status.message == "<html>no upstream</html>"),

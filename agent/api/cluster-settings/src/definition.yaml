@@ -90,10 +90,15 @@ spec:
                       The Secret with the keys url, heartbeat or both, and optionally format (ntfy or json).
                       `kube-config notify` writes the Secret bramble-notification-urls, which the name bramble-notifications also selects.
                     type: string
+                  advice:
+                    description: Whether advice is sent too. The default is false.
+                    type: boolean
               mutedProblems:
-                description: The ids of the problems that are not sent, and that are listed apart. `kube-config info` shows the ids.
+                description: >-
+                  The ids of the problems that are not sent, and that are listed apart. `kube-config info` shows the ids.
+                  An id covers no outage unless it ends with @down. With @advice, it covers only advice.
                 type: array
-                maxItems: 100
+                maxItems: 1000
                 items: {type: string, maxLength: 500}
               updates:
                 description: Automatic updates of cards.

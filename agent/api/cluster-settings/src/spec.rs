@@ -53,6 +53,7 @@ pub struct BackupsSpec {
 pub struct NotificationsSpec {
     pub enabled: bool,
     pub secret_name: Option<String>,
+    pub advice: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -95,6 +95,7 @@ problem_kinds! {
 
     // Services and sites
     RequestsFail = "RequestsFail", Down, NO_COMMAND;
+    ExternalServerSilent = "ExternalServerSilent", Advice, NO_COMMAND;
     PortUnavailable = "PortUnavailable", Down, NO_COMMAND;
     NoEndpoints = "NoEndpoints", Down, NO_COMMAND;
     NoAddress = "NoAddress", Down, COMMAND;
@@ -148,8 +149,8 @@ problem_kinds! {
 
     // Updates
     UpdateFailed = "UpdateFailed", AtRisk, COMMAND;
-    UpdateHeldBack = "UpdateHeldBack", Advice, COMMAND;
-    UpdateRolledBack = "UpdateRolledBack", Advice, COMMAND;
+    UpdateHeldBack = "UpdateHeldBack", AtRisk, COMMAND;
+    UpdateRolledBack = "UpdateRolledBack", AtRisk, COMMAND;
     UpdateWindowFailing = "UpdateWindowFailing", AtRisk, COMMAND;
 
     // The hardware of a node

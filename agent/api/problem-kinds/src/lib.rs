@@ -13,6 +13,6 @@ pub use command::{CommandArgument, OwnerInput, RemedyCommand};
 pub use delay::{problem_clock_speed, scale_problem_delay};
 pub use kind::{ProblemKind, ProblemSeverity};
 pub use node_fault::{FaultImpact, NodeFault};
-pub use object_fault::{ObjectFault, UpdateImpact};
+pub use object_fault::{ObjectFault, PageSighting, UpdateImpact};
 pub use registry::{FaultRegistry, ObjectFaultFinder, ObjectFaultReporter};
 pub use remedy::{PhysicalTask, Remedy, RemedyAction, RemedyStep, as_sentence};

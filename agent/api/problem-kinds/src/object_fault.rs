@@ -30,6 +30,23 @@ pub struct ObjectFault {
     /// True if the reporter can withdraw the fault without evidence of a repair, so that its end is not announced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_expiring: bool,
+    /// For the fault of a site. Its visitors can move to another node, which then sees the repair.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_pages: Vec<PageSighting>,
+}
+
+/// When the ingress of a node has last seen a page fail, or work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PageSighting {
+    /// A hash, because paths can be secret.
+    pub page: u32,
+    pub age_seconds: u32,
+}
+
+impl PageSighting {
+    /// An older failure opens no problem, and an older success is not reported.
+    pub const RECENT_SECONDS: u32 = 300;
 }
 
 /// Whether a problem keeps the nodes from rebooting for an update.

@@ -22,7 +22,7 @@ type FindFaults = dyn Fn() -> Vec<ObjectFault> + Send + Sync;
 pub struct FaultRegistry {
     node_faults: Arc<watch::Sender<Vec<NodeFault>>>,
     finders: Arc<Mutex<Vec<Weak<FindFaults>>>>,
-    first_results: Arc<Mutex<Vec<Weak<Mutex<FirstResult>>>>>,
+    reporters: Arc<Mutex<Vec<Weak<Mutex<ReporterState>>>>>,
 }
 
 /// The registry calls a function for as long as this guard exists.
@@ -31,23 +31,18 @@ pub struct ObjectFaultFinder {
     _find: Arc<FindFaults>,
 }
 
-/// The faults by their identity, each with the time since which it has lasted.
-type LastingFaults = BTreeMap<[String; 4], (Instant, ObjectFault)>;
-
-/// What a new reporter cannot tell yet. Its predecessor may have reported a fault that still lasts.
 #[derive(Debug, Default)]
-struct FirstResult {
-    reasons: BTreeSet<String>,
-    /// When the faults of the first result have lasted for the reporter's delay. `None` before that result.
-    listed_at: Option<Instant>,
+struct ReporterState {
+    /// The faults by their identity, each with the time at which it is listed.
+    faults: BTreeMap<[String; 4], (Instant, ObjectFault)>,
+    /// What a new reporter cannot tell yet. Its predecessor may have reported a fault that still lasts.
+    unjudged_kinds: Vec<ProblemKind>,
 }
 
 /// Holds the current faults of one part. They are withdrawn when it is dropped.
 pub struct ObjectFaultReporter {
-    faults: Arc<Mutex<LastingFaults>>,
-    first_result: Arc<Mutex<FirstResult>>,
+    state: Arc<Mutex<ReporterState>>,
     delay: Duration,
-    _finder: ObjectFaultFinder,
 }
 
 impl FaultRegistry {
@@ -108,45 +103,45 @@ impl FaultRegistry {
 
     /// The reporter's faults are listed after they have lasted for `delay`, so that a normal start or change raises none.
     pub fn add_reporter(&self, delay: Duration) -> ObjectFaultReporter {
-        let faults = Arc::new(Mutex::new(LastingFaults::new()));
-        let (listed_faults, delay) = (faults.clone(), scale_problem_delay(delay));
-        let finder = self.add_finder(move || {
-            let faults = listed_faults.lock();
-            let lasting = faults.values().filter(|(since, _)| since.elapsed() >= delay);
-            lasting.map(|(_, fault)| fault.clone()).collect()
-        });
-        let first_result = Arc::default();
-        let mut first_results = self.first_results.lock();
-        first_results.retain(|result| result.strong_count() > 0);
-        first_results.push(Arc::downgrade(&first_result));
-        ObjectFaultReporter { faults, first_result, delay, _finder: finder }
+        let (state, mut reporters) = (Arc::default(), self.reporters.lock());
+        reporters.retain(|reporter| reporter.strong_count() > 0);
+        reporters.push(Arc::downgrade(&state));
+        ObjectFaultReporter { state, delay: scale_problem_delay(delay) }
     }
 
-    /// Call this before [`Self::list`], so that a fault whose delay ends in between is in one of the two results.
+    /// Returns the reasons of the reporters without a result, and of the faults that wait for their delay. Call this before
+    /// [`Self::list`], so that a fault whose delay ends in between is in one of the two results.
     pub fn list_unjudged_reasons(&self) -> Vec<String> {
         let mut reasons = BTreeSet::new();
-        for result in self.first_results.lock().iter().filter_map(Weak::upgrade) {
-            let result = result.lock();
-            if result.listed_at.is_none_or(|time| Instant::now() < time) {
-                reasons.extend(result.reasons.iter().cloned());
-            }
+        for state in self.reporters.lock().iter().filter_map(Weak::upgrade) {
+            let state = state.lock();
+            let waiting = state.faults.values().filter(|(listed_at, _)| Instant::now() < *listed_at);
+            reasons.extend(waiting.map(|(_, fault)| fault.reason.clone()));
+            reasons.extend(state.unjudged_kinds.iter().map(|kind| kind.reason().to_owned()));
         }
         reasons.into_iter().collect()
     }
 
-    /// Returns one fault for each object and reason. A finder can compute for some milliseconds.
+    /// Returns the worst fault for each object and reason. A finder can compute for some milliseconds.
     pub fn list(&self) -> Vec<ObjectFault> {
         let finders: Vec<Arc<FindFaults>> = self.finders.lock().iter().filter_map(Weak::upgrade).collect();
         let mut faults: Vec<ObjectFault> = finders.iter().flat_map(|find| find()).collect();
-        faults.sort();
+        for state in self.reporters.lock().iter().filter_map(Weak::upgrade) {
+            let state = state.lock();
+            let lasting = state.faults.values().filter(|(listed_at, _)| Instant::now() >= *listed_at);
+            faults.extend(lasting.map(|(_, fault)| fault.clone()));
+        }
+        faults.sort_by_cached_key(|fault| (fault.identity(), fault.severity()));
         faults.dedup_by_key(|fault| fault.identity());
         if faults.len() > MAX_LISTED_FAULTS {
-            // The kinds take turns, so that many faults of one kind do not hide those of another kind.
-            let kinds = faults.chunk_by(|a, b| a.kind == b.kind);
-            let mut ranked: Vec<(usize, &ObjectFault)> =
-                kinds.flat_map(|kind| kind.iter().enumerate()).collect();
-            ranked.sort();
-            faults = ranked.into_iter().take(MAX_LISTED_FAULTS).map(|(_, fault)| fault.clone()).collect();
+            // Within a severity, the kinds take turns, so that many faults of one kind do not hide those of another kind.
+            let mut counts = BTreeMap::new();
+            faults.sort_by_cached_key(|fault| {
+                let count = counts.entry((fault.severity(), fault.kind.clone())).or_insert(0);
+                *count += 1;
+                (fault.severity(), *count)
+            });
+            faults.truncate(MAX_LISTED_FAULTS);
         }
         for ObjectFault { detail, .. } in &mut faults {
             detail.truncate(resources::truncate_str(detail, MAX_DETAIL_BYTES).len());
@@ -156,31 +151,29 @@ impl FaultRegistry {
 }
 
 impl ObjectFaultReporter {
-    /// Marks these kinds as not judged until the first call of [`Self::set`], and for the reporter's delay after it.
+    /// Marks these kinds as not judged until the first call of [`Self::set`].
     #[must_use]
     pub fn judging(self, kinds: &[ProblemKind]) -> Self {
-        self.first_result.lock().reasons.extend(kinds.iter().map(|kind| kind.reason().to_owned()));
+        self.state.lock().unjudged_kinds.extend(kinds);
         self
     }
 
-    /// Replaces the faults. Those with the same object and reason become one fault with all their details.
+    /// Replaces the faults. Of those with the same object and reason, the worst gets the details of all.
     pub fn set(&self, faults: impl IntoIterator<Item = ObjectFault>) {
-        let mut current = self.faults.lock();
-        let previous = std::mem::take(&mut *current);
+        let mut faults = Vec::from_iter(faults);
+        faults.sort_by_key(ObjectFault::severity);
+        let mut state = self.state.lock();
+        let previous = std::mem::take(&mut *state).faults;
         for fault in faults {
             let identity = fault.identity();
-            if let Some((_, first)) = current.get_mut(&identity) {
-                if !first.detail.contains(&fault.detail) {
-                    first.detail = format!("{}; {}", first.detail, fault.detail);
+            if let Some((_, worst)) = state.faults.get_mut(&identity) {
+                if !worst.detail.contains(&fault.detail) {
+                    worst.detail = format!("{}; {}", worst.detail, fault.detail);
                 }
                 continue;
             }
-            let since = previous.get(&identity).map_or_else(Instant::now, |(since, _)| *since);
-            current.insert(identity, (since, fault));
-        }
-        let mut first_result = self.first_result.lock();
-        if Instant::now() < *first_result.listed_at.get_or_insert_with(|| Instant::now() + self.delay) {
-            first_result.reasons.extend(current.values().map(|(_, fault)| fault.reason.clone()));
+            let listed_at = previous.get(&identity).map_or(Instant::now() + self.delay, |(time, _)| *time);
+            state.faults.insert(identity, (listed_at, fault));
         }
     }
 }
@@ -188,7 +181,7 @@ impl ObjectFaultReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Remedy;
+    use crate::{ProblemSeverity, Remedy};
 
     fn fault(name: &str, detail: &str) -> ObjectFault {
         ObjectFault::new(ProblemKind::SiteRefused, "Ingress", "default", name).with_detail(detail)
@@ -224,6 +217,16 @@ mod tests {
         assert!(faults.len() == MAX_LISTED_FAULTS && faults.contains(&service));
     }
 
+    #[test]
+    fn advice_hides_no_outage() {
+        let registry = FaultRegistry::default();
+        let advice = |name: &str| fault(name, "").with_severity(ProblemSeverity::Advice);
+        let (reporter, _finder) =
+            (registry.add_reporter(Duration::ZERO), registry.add_finder(move || vec![advice("z")]));
+        reporter.set((0..500).map(|number| advice(&number.to_string())).chain([advice("z"), fault("z", "")]));
+        assert_eq!(registry.list()[0], fault("z", ""));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn new_reporter_has_no_verdict_until_its_first_faults_are_listed() {
         let (registry, delay) = (FaultRegistry::default(), Duration::from_secs(30));
@@ -231,7 +234,7 @@ mod tests {
         tokio::time::advance(delay * 9).await;
         assert_eq!(registry.list_unjudged_reasons(), ["InvalidRule"]);
         reporter.set([fault("shop", "")]);
-        assert_eq!(registry.list_unjudged_reasons(), ["InvalidRule", "Refused"]);
+        assert_eq!(registry.list_unjudged_reasons(), ["Refused"]);
         tokio::time::advance(delay).await;
         assert_eq!((registry.list_unjudged_reasons().len(), registry.list().len()), (0, 1));
     }

@@ -2,10 +2,14 @@
 //! the data directory moves.
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api_client::node::REBOOTED_FROM_ANNOTATION;
+use api_client::{ApiClient, ResourceApi};
+use k8s_openapi::api::core::v1::Node;
+use kube_core::params::Patch;
 use runtime::ContainerRuntime;
 use sd_notify::NotifyState;
 use tokio::process::Command;
@@ -15,6 +19,8 @@ use super::NodeAgent;
 use crate::networking::floating_addresses::NodeDeparture;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A cluster without a leader must not hold up the reboot.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long systemd waits for the agent after the time of the pods has ended.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pods get this time before a move of their data or a change of their addresses even if `shutdown_grace_seconds` is lower.
@@ -38,7 +44,9 @@ impl NodeAgent {
                 return;
             }
         }
-        self.hand_over_addresses().await;
+        if let (Err(error), ()) = tokio::join!(self.announce_reboot(), self.hand_over_addresses()) {
+            tracing::info!(error = format_args!("{error:#}"), "cannot tell the cluster about the reboot");
+        }
         if limit.is_zero() {
             return;
         }
@@ -49,6 +57,19 @@ impl NodeAgent {
             tracing::warn!(%error, "cannot ask systemd for time to stop pods");
         }
         self.stop_pods(limit).await;
+    }
+
+    /// A cordoned node that is silent counts as switched off on purpose, unless it has announced a reboot.
+    async fn announce_reboot(&self) -> Result<()> {
+        let Some(node) = self.running_node() else { return Ok(()) };
+        let jobs = run_systemctl("list-jobs").await?.stdout;
+        if String::from_utf8_lossy(&jobs).contains("reboot.target") {
+            let patch = serde_json::json!({"metadata": {"annotations": {REBOOTED_FROM_ANNOTATION: sys::read_boot_id()}}});
+            let nodes = ResourceApi::<Node>::all(ApiClient::new(node.control_plane.client.clone()));
+            timeout(ANNOUNCEMENT_TIMEOUT, nodes.patch(&node.state.member.name, &Patch::Merge(patch)))
+                .await??;
+        }
+        Ok(())
     }
 
     /// Executes the request of `kube-config data-disk` to stop the pods and the agent.
@@ -105,13 +126,17 @@ impl NodeAgent {
     }
 }
 
-/// Asks systemd whether a reboot, power-off or halt is in progress.
-async fn is_system_stopping() -> Result<bool> {
+async fn run_systemctl(verb: &str) -> Result<Output> {
     let mut command = Command::new("systemctl");
     // systemctl reports its own exit to this socket, and systemd would log a warning about the sender.
-    command.arg("is-system-running").env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
+    command.arg(verb).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(SYSTEMCTL_TIMEOUT, command.output()).await.context("systemd does not answer")?;
-    let output = output.context("cannot run systemctl")?;
+    output.context("cannot run systemctl")
+}
+
+/// Asks systemd whether a reboot, power-off or halt is in progress.
+async fn is_system_stopping() -> Result<bool> {
+    let output = run_systemctl("is-system-running").await?;
     // The exit code is 0 only in the state `running`.
     match output.stdout.trim_ascii() {
         b"" | b"unknown" => anyhow::bail!("systemctl: {}", String::from_utf8_lossy(&output.stderr).trim()),

@@ -45,7 +45,8 @@ impl NodeAgent {
     pub async fn run_mute_command(&self, request: MuteRequest) -> Result<Vec<String>> {
         let node = self.require_running_node()?;
         let client = node.control_plane.administrator_access().create_client().await?;
-        Ok(notifications::run_mute_command(&client, request, node.problems.list()).await?)
+        let mutes = notifications::run_mute_command(&client, request, node.problems.list()).await?;
+        Ok(Vec::from_iter(mutes.0))
     }
 
     pub(super) async fn follow_registry_settings(&self) {

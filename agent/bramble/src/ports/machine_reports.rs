@@ -9,8 +9,9 @@ use bramble_control_plane::peers::member_client::MemberClient;
 use futures::future::BoxFuture;
 use machine_monitor::{MachineMonitor, MachineReport};
 use problem_finder::MachineReportSource;
-use problem_kinds::{FaultRegistry, NodeFault};
+use problem_kinds::{FaultRegistry, NodeFault, PageSighting};
 use problem_ledger::LedgerReport;
+use tokio::sync::watch;
 
 use detectors::AgentRun;
 
@@ -23,6 +24,7 @@ pub struct OwnMachineReport {
     pub monitor: MachineMonitor,
     pub list_faults: Arc<dyn Fn() -> Vec<NodeFault> + Send + Sync>,
     pub object_faults: FaultRegistry,
+    pub served_pages: watch::Receiver<Vec<PageSighting>>,
 }
 
 impl OwnMachineReport {
@@ -35,7 +37,8 @@ impl OwnMachineReport {
         };
         let registry = self.object_faults.clone();
         let object_faults = sys::run_blocking(move || registry.list()).await;
-        MachineReport { faults: (self.list_faults)(), object_faults, ..report }
+        let served_pages = self.served_pages.borrow().clone();
+        MachineReport { faults: (self.list_faults)(), object_faults, served_pages, ..report }
     }
 
     /// Serves the report.
@@ -137,6 +140,7 @@ mod tests {
             monitor: MachineMonitor::new(state_dir.path()),
             list_faults: Arc::new(move || vec![fault()]),
             object_faults: FaultRegistry::default(),
+            served_pages: watch::channel(Vec::new()).1,
         };
         // Reports need no permission from the API, so they are available without a leader.
         let client = ApiClient::new(tower::service_fn(|_: Request<Full<Bytes>>| async {

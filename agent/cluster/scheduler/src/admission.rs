@@ -10,6 +10,7 @@ use api_client::taints::{
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::reasons;
 use crate::rules::filter::{self, PodInfo};
 use crate::rules::pod_resources::total_requests;
 
@@ -59,9 +60,9 @@ pub fn check_admission(
         }
     };
     let is_affinity_violated = filter::check_node_affinity(&pod_info, &node_info).is_some();
-    predicate(is_affinity_violated, "NodeAffinity", "node(s) didn't match Pod's node affinity/selector");
+    predicate(is_affinity_violated, "NodeAffinity", reasons::LABELS_NOT_MATCHED);
     let has_port_conflict = filter::check_host_ports(&pod_info, &node_info).is_some();
-    predicate(has_port_conflict, "NodePorts", "node(s) didn't have free ports for the requested pod ports");
+    predicate(has_port_conflict, "NodePorts", reasons::PORTS_IN_USE);
     let is_relevant =
         |taint: &Taint| taint.effect == NO_EXECUTE && !OUTAGE_TAINTS.contains(&taint.key.as_str());
     let mut relevant_taints = node_info.taints.iter().filter(|taint| is_relevant(taint));

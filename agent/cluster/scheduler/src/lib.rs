@@ -21,6 +21,7 @@ mod api_writes;
 mod cache;
 mod metrics;
 mod preemption;
+pub mod reasons;
 mod rules;
 mod scheduler_loop;
 mod scheduling_cycle;

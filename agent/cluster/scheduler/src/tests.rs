@@ -234,7 +234,7 @@ fn pods_avoid_architectures_for_which_their_image_has_no_variant() {
         build_node(name, &json!({"metadata": {"labels": {"kubernetes.io/arch": arch}}}))
     };
     let mut cluster = synced_cache(vec![arch("a", "amd64"), arch("b", "arm64")]);
-    let message = "Back-off pulling image \"i\": ErrImagePull: Failed to pull image \"i\": docker.io/library/i:latest: \
+    let message = "Back-off pulling image \"i\": ErrImagePull: Failed to pull image \"i\": WrongPlatform: docker.io/library/i:latest: \
                    no image for linux/amd64; it has linux/arm64/v8";
     let pod_with_message = |message: &str| {
         json!({"spec": {"nodeName": "a"}, "status": {"phase": "Pending", "containerStatuses": [{"name": "c", "image": "i",

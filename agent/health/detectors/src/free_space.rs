@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use disk_space::{SpaceForecast, SpaceLevel, SpaceShortage};
 use kubelet::{Kubelet, WorkloadName};
 use problem_kinds::{
-    FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, Remedy, RemedyCommand, UpdateImpact,
-    scale_problem_delay,
+    FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
+    UpdateImpact, problem_clock_speed, scale_problem_delay,
 };
 use sys::format_size;
 
@@ -25,7 +25,7 @@ pub async fn report_disk_space(node: String, data_dir: PathBuf, registry: FaultR
     loop {
         tokio::time::sleep(scale_problem_delay(CHECK_INTERVAL)).await;
         let Some(level) = SpaceLevel::measure_node_disk(&data_dir).await else { continue };
-        let shortage = forecast.add_level(level, start.elapsed());
+        let shortage = forecast.add_level(level, start.elapsed() * problem_clock_speed());
         reporter.set(shortage.map(|shortage| describe_disk(&node, &mount_point, level, shortage)));
     }
 }
@@ -43,7 +43,7 @@ pub async fn report_volume_space(kubelet: Arc<Kubelet>, data_dir: PathBuf, regis
                 continue;
             };
             let mut forecast = earlier_forecasts.remove(&claim).unwrap_or_default();
-            let shortage = forecast.add_level(space.level, start.elapsed());
+            let shortage = forecast.add_level(space.level, start.elapsed() * problem_clock_speed());
             faults.extend(shortage.map(|shortage| space.describe(&claim, shortage)));
             forecasts.insert(claim, forecast);
         }
@@ -59,6 +59,14 @@ fn find_mount_point(directory: &Path) -> PathBuf {
         .last()
         .unwrap_or(directory)
         .to_owned()
+}
+
+/// An import looks like a runaway log until it ends, so a trend is only advice.
+fn judge_shortage(shortage: SpaceShortage) -> ProblemSeverity {
+    match shortage {
+        SpaceShortage::FewBytes | SpaceShortage::FewInodes => ProblemSeverity::AtRisk,
+        SpaceShortage::FullIn(_) => ProblemSeverity::Advice,
+    }
 }
 
 fn describe_shortage(level: SpaceLevel, shortage: SpaceShortage) -> String {
@@ -100,6 +108,7 @@ fn describe_disk(node: &str, mount_point: &Path, level: SpaceLevel, shortage: Sp
             "The disk of {node} {state}. The node evicts pods before the disk is completely full."
         ))
         .with_remedy(remedy)
+        .with_severity(judge_shortage(shortage))
         .with_update_impact(UpdateImpact::Harmless)
 }
 
@@ -138,6 +147,7 @@ impl VolumeSpace {
                 "The {subject} of the claim {name} {state}. Writes to a full {subject} fail."
             ))
             .with_remedy(remedy.physical(text, PhysicalTask::FreeDiskSpace))
+            .with_severity(judge_shortage(shortage))
             .with_update_impact(UpdateImpact::Harmless)
     }
 }

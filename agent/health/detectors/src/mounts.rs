@@ -40,10 +40,7 @@ pub async fn report_mounts(node: String, kubelet: Arc<Kubelet>, data_dir: PathBu
         let mounts: Vec<_> =
             sys::run_blocking(|| mounts.into_iter().filter_map(MountProbe::new).collect()).await;
         let checks = mounts.into_iter().map(|probe| probe.find_fault(&node, data_dir.clone()));
-        let mut faults: Vec<_> = futures::future::join_all(checks).await.into_iter().flatten().collect();
-        // The reporter keeps the first fault of each pod.
-        faults.sort_by_key(ObjectFault::severity);
-        reporter.set(faults);
+        reporter.set(futures::future::join_all(checks).await.into_iter().flatten());
     }
 }
 

@@ -61,11 +61,7 @@ static AGENT_RUN: OnceLock<AgentRun> = OnceLock::new();
 impl AgentRun {
     pub async fn record_start(data_dir: &Path) -> &'static Self {
         let file = data_dir.join(RUN_FILE);
-        let run = sys::run_blocking(move || {
-            let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-            Self::begin(file, boot_id.trim())
-        });
-        let run = run.await;
+        let run = sys::run_blocking(move || Self::begin(file, &sys::read_boot_id())).await;
         AGENT_RUN.get_or_init(|| run)
     }
 

@@ -97,6 +97,7 @@ async fn post_message(
             (NotificationKind::Problem, Some(ProblemSeverity::Down)) => ("4", "rotating_light"),
             (NotificationKind::Problem, _) => ("4", "warning"),
             (NotificationKind::Resolved | NotificationKind::Updated, _) => ("2", "white_check_mark"),
+            (NotificationKind::Ended, _) => ("2", "information_source"),
         };
         // As an encoded word of RFC 2047, any text passes proxies and cannot end the header.
         let title = format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(&notification.title));
@@ -114,7 +115,7 @@ pub async fn send_heartbeat(url: &SecretUrl) -> Result<(), DeliveryError> {
 fn to_json(notification: &Notification, body: &str, url: &SecretUrl) -> Value {
     let Notification { kind, title, severity, transitions, .. } = notification;
     let text = format!("{title}\n{body}");
-    let is_quiet = matches!(kind, NotificationKind::Resolved | NotificationKind::Updated)
+    let is_quiet = !matches!(kind, NotificationKind::Test | NotificationKind::Problem)
         || *severity == Some(ProblemSeverity::Advice);
     match url.service() {
         WebhookService::Discord => {
@@ -214,8 +215,12 @@ mod tests {
             explanation: "<!channel> & @all, ssh root@pi".to_owned(),
             ..Default::default()
         };
-        let change =
-            ProblemChange { id: "a".into(), transition: ProblemTransition::Began, text: (&problem).into() };
+        let change = ProblemChange {
+            id: "a".into(),
+            transition: ProblemTransition::Began,
+            ending: Default::default(),
+            text: (&problem).into(),
+        };
         let mut notification = Notification::of_changes(&vec![change; problems]);
         notification.title = "Küche\r\nx: y".to_owned();
         notification

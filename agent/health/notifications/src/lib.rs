@@ -20,7 +20,7 @@ mod simulation;
 pub use command::run_notify_command;
 pub use delivery::{DeliveryError, send_heartbeat, send_notification};
 pub use message::Notification;
-pub use mute::{MuteError, parse_muted_ids, run_mute_command};
+pub use mute::{MessageFilter, MuteError, run_mute_command};
 pub use outage_notifier::{OutageNotifier, OutageReport};
 pub use problem_notifier::{NotificationRecord, ProblemNotifier, StoredNotificationRecord};
 pub use secret_url::{InvalidUrlError, SecretUrl};

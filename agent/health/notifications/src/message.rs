@@ -2,6 +2,7 @@
 
 use agent_socket::{ListedProblem, ProblemKey, no_leader_fault};
 use problem_kinds::{ProblemKind, ProblemSeverity};
+use problem_ledger::ProblemEnding;
 use serde::{Deserialize, Serialize};
 
 /// Ends a message that is too short for all texts.
@@ -26,6 +27,7 @@ struct MessageParagraph {
     first_line: String,
     /// Further lines, each after a line break. They are left out as a whole, because half a command can do harm.
     details: String,
+    is_outage: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -35,6 +37,8 @@ pub(crate) enum NotificationKind {
     /// At least one problem is new.
     Problem,
     Resolved,
+    /// No problem is new, and at least one has ended without a repair.
+    Ended,
     /// An automatic update has succeeded.
     Updated,
 }
@@ -43,25 +47,18 @@ pub(crate) enum NotificationKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ProblemText {
-    /// An older agent has stored no severity and no headline.
-    pub(crate) severity: Option<ProblemSeverity>,
-    headline: String,
-    objects: String,
+    pub(crate) severity: ProblemSeverity,
+    pub(crate) headline: String,
+    pub(crate) objects: String,
     pub(crate) explanation: String,
-    next_step: String,
-}
-
-impl ProblemText {
-    pub(crate) fn subject(&self) -> &str {
-        if self.headline.is_empty() { &self.objects } else { &self.headline }
-    }
+    pub(crate) next_step: String,
 }
 
 impl From<&ListedProblem> for ProblemText {
     fn from(problem: &ListedProblem) -> Self {
         let objects = if problem.objects.is_empty() { "cluster".into() } else { problem.objects.join(", ") };
         Self {
-            severity: Some(problem.severity),
+            severity: problem.severity,
             headline: shorten(&problem.headline, MAX_NAMES_BYTES),
             objects: shorten(&objects, MAX_NAMES_BYTES),
             explanation: shorten(&problem.explanation, MAX_SENTENCES_BYTES),
@@ -84,31 +81,43 @@ pub(crate) enum ProblemTransition {
 pub(crate) struct ProblemChange {
     pub(crate) id: String,
     pub(crate) transition: ProblemTransition,
+    #[serde(default)]
+    pub(crate) ending: ProblemEnding,
     pub(crate) text: ProblemText,
 }
 
 impl ProblemChange {
+    pub(crate) fn is_outage(&self) -> bool {
+        self.text.severity == ProblemSeverity::Down && self.transition != ProblemTransition::Ended
+    }
+
+    fn label(&self) -> &'static str {
+        match (self.transition, self.ending, self.text.severity) {
+            (ProblemTransition::Began, _, ProblemSeverity::Down) => "Down",
+            (ProblemTransition::Began, _, ProblemSeverity::AtRisk) => "At risk",
+            (ProblemTransition::Began, _, ProblemSeverity::Advice) => "Advice",
+            (_, ProblemEnding::Deleted, _) => "Ended by a deletion",
+            (_, ProblemEnding::Lessened, _) => "No longer urgent",
+            (ProblemTransition::Ended, ..) => "Resolved",
+            (ProblemTransition::BeganAndEnded, ..) => "Occurred and is resolved",
+        }
+    }
+
     fn to_paragraph(&self) -> MessageParagraph {
-        let ProblemText { objects, explanation, next_step, severity, .. } = &self.text;
-        let label = match (self.transition, severity) {
-            (ProblemTransition::Ended, _) => "Resolved",
-            (ProblemTransition::BeganAndEnded, _) => "Occurred and is resolved",
-            (_, Some(ProblemSeverity::Down)) => "Down",
-            (_, Some(ProblemSeverity::AtRisk)) => "At risk",
-            (_, Some(ProblemSeverity::Advice)) => "Advice",
-            (_, None) => "Problem",
-        };
-        let details = match self.transition {
-            ProblemTransition::Began => format!("\n{objects}: {explanation}\n{next_step}"),
+        let ProblemText { headline, objects, explanation, next_step, .. } = &self.text;
+        let details = match (self.transition, self.ending) {
+            (ProblemTransition::Began, _) => format!("\n{objects}: {explanation}\n{next_step}"),
+            (_, ProblemEnding::Lessened) => format!("\n{explanation}"),
             _ => format!("\nThe problem was: {explanation}"),
         };
-        MessageParagraph { first_line: format!("{label}: {}", self.text.subject()), details }
+        let is_outage = self.is_outage() && self.transition == ProblemTransition::Began;
+        MessageParagraph { first_line: format!("{}: {headline}", self.label()), details, is_outage }
     }
 }
 
 impl Notification {
     fn new(kind: NotificationKind, subject: &str, first_line: String, details: String) -> Self {
-        let paragraphs = vec![MessageParagraph { first_line, details }];
+        let paragraphs = vec![MessageParagraph { first_line, details, is_outage: false }];
         Self {
             kind,
             title: format!("Bramble: {subject}"),
@@ -160,16 +169,20 @@ impl Notification {
         let mut changes: Vec<&ProblemChange> = changes.iter().collect();
         changes.sort_by_key(|change| (change.transition, change.text.severity));
         let new = changes.iter().filter(|change| change.transition == ProblemTransition::Began).count();
+        let (kind, verb) = match changes.iter().all(|change| change.ending == ProblemEnding::Repaired) {
+            true => (NotificationKind::Resolved, "resolved"),
+            false => (NotificationKind::Ended, "ended"),
+        };
         let subject = match (&changes[..], new) {
-            ([change], 0) => format!("resolved: {}", change.text.subject()),
-            ([worst, ..], 1) => worst.text.subject().to_owned(),
-            ([worst, ..], 2..) => format!("{new} new problems: {}, …", worst.text.subject()),
-            _ => format!("{} problems resolved", changes.len()),
+            ([change], 0) => format!("{}: {}", change.label().to_lowercase(), change.text.headline),
+            ([worst, ..], 1) => worst.text.headline.clone(),
+            ([worst, ..], 2..) => format!("{new} new problems: {}, …", worst.text.headline),
+            _ => format!("{} problems {verb}", changes.len()),
         };
         Self {
-            kind: if new > 0 { NotificationKind::Problem } else { NotificationKind::Resolved },
+            kind: if new > 0 { NotificationKind::Problem } else { kind },
             title: format!("Bramble: {subject}"),
-            severity: changes[..new].iter().find_map(|change| change.text.severity),
+            severity: changes[..new].first().map(|change| change.text.severity),
             paragraphs: changes.iter().map(|change| change.to_paragraph()).collect(),
             transitions: changes.iter().map(|change| (change.id.clone(), change.transition)).collect(),
         }
@@ -181,24 +194,30 @@ impl Notification {
             NotificationKind::Test => "test message",
             NotificationKind::Problem => "new problems",
             NotificationKind::Resolved => "problems resolved",
+            NotificationKind::Ended => "problems ended",
             NotificationKind::Updated => "update installed",
         };
         let text = "The server has refused the full message. See the status page.".to_owned();
         Self { severity: self.severity, ..Self::new(self.kind, subject, text, String::new()) }
     }
 
-    /// Returns a text of at most `max_bytes`. The first lines of all problems take precedence over the details of one.
+    /// Returns a text of at most `max_bytes`. Outages get the room first. Within each group, the first lines of all problems
+    /// take precedence over the details of one.
     pub(crate) fn body(&self, max_bytes: usize) -> String {
         let mut room = max_bytes.saturating_sub("And 1000 more. ".len() + OMISSION_NOTE.len());
         let mut take_room = |bytes: usize| room.checked_sub(bytes).map(|rest| room = rest).is_some();
-        let first_lines = self.paragraphs.iter().map(|paragraph| paragraph.first_line.clone());
-        let mut texts: Vec<String> = first_lines.take_while(|line| take_room(line.len() + 2)).collect();
-        let mut has_all_details = true;
-        for (text, paragraph) in texts.iter_mut().zip(&self.paragraphs) {
-            if take_room(paragraph.details.len()) {
-                text.push_str(&paragraph.details);
-            } else {
-                has_all_details = false;
+        let (mut texts, mut has_all_details) = (Vec::new(), true);
+        for group in self.paragraphs.chunk_by(|a, b| a.is_outage == b.is_outage) {
+            let fitting = Vec::from_iter(
+                group.iter().take_while(|paragraph| take_room(paragraph.first_line.len() + 2)),
+            );
+            for MessageParagraph { first_line, details, .. } in &fitting {
+                let has_details = take_room(details.len());
+                has_all_details &= has_details;
+                texts.push(format!("{first_line}{}", if has_details { details } else { "" }));
+            }
+            if fitting.len() < group.len() {
+                break;
             }
         }
         match self.paragraphs.len() - texts.len() {
@@ -236,7 +255,12 @@ mod tests {
             next_step: format!("Type `kubectl delete pod {}`.", "x".repeat(5000)),
             ..ListedProblem::default()
         };
-        ProblemChange { id: "a".into(), transition: ProblemTransition::Began, text: (&problem).into() }
+        ProblemChange {
+            id: "a".into(),
+            transition: ProblemTransition::Began,
+            ending: ProblemEnding::Repaired,
+            text: (&problem).into(),
+        }
     }
 
     #[test]

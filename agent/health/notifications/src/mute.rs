@@ -1,10 +1,10 @@
 //! The agent's part of `kube-config mute` and `unmute`, which change `spec.mutedProblems` of the object ClusterSettings.
 
-use std::collections::BTreeSet;
-
 use agent_socket::{MuteRequest, ProblemList};
 use api_client::{ApiClient, ApiError};
 use cluster_settings::{SettingsSpec, change_settings, read_settings};
+use problem_kinds::ProblemSeverity;
+use problem_ledger::MutedProblems;
 use serde_json::Value;
 
 #[derive(Debug, thiserror::Error)]
@@ -17,31 +17,52 @@ pub enum MuteError {
     NotMuted(String),
 }
 
-/// Takes the object ClusterSettings as the store has it. An unreadable object mutes nothing.
-pub fn parse_muted_ids(stored_object: &[u8]) -> BTreeSet<String> {
-    let object: Value = serde_json::from_slice(stored_object).unwrap_or_default();
-    serde_json::from_value(object["spec"]["mutedProblems"].clone()).unwrap_or_default()
+/// Which problems the owner wants to be told.
+#[derive(Clone, Debug, Default)]
+pub struct MessageFilter {
+    pub mutes: MutedProblems,
+    pub sends_advice: bool,
 }
 
-/// Returns the ids of the muted problems after the change.
+impl MessageFilter {
+    /// Takes the object ClusterSettings as the store has it. An unreadable object mutes nothing.
+    pub fn parse(stored_object: &[u8]) -> Self {
+        let spec = serde_json::from_slice::<Value>(stored_object).unwrap_or_default()["spec"].take();
+        Self {
+            mutes: serde_json::from_value(spec["mutedProblems"].clone()).unwrap_or_default(),
+            sends_advice: spec["notifications"]["advice"] == true,
+        }
+    }
+
+    pub(crate) fn allows(&self, id: &str, severity: ProblemSeverity) -> bool {
+        (self.sends_advice || severity != ProblemSeverity::Advice) && !self.mutes.covers(id, severity)
+    }
+}
+
+/// Returns the entries of `mutedProblems` after the change. The id of merged advice stands for all its objects.
 pub async fn run_mute_command(
     client: &ApiClient,
     request: MuteRequest,
     problems: impl Future<Output = ProblemList>,
-) -> Result<Vec<String>, MuteError> {
-    let mut ids = read_settings(client).await?.muted_problems.unwrap_or_default();
-    match request {
-        MuteRequest::Mute(id) if !ids.contains(&id) => {
-            if !problems.await.problems.iter().any(|problem| problem.id == id) {
-                return Err(MuteError::UnknownProblem(id));
-            }
-            ids.push(id);
+) -> Result<MutedProblems, MuteError> {
+    let stored = MutedProblems(read_settings(client).await?.muted_problems.into_iter().flatten().collect());
+    let (MuteRequest::Mute(id) | MuteRequest::Unmute(id)) = &request else { return Ok(stored) };
+    let (mut mutes, mut problems) = (stored.clone(), problems.await.problems.into_iter());
+    let problem = problems.find(|problem| problem.id == *id || problem.merged_ids.contains(id));
+    let merged_ids =
+        problem.iter().filter(|problem| problem.id == *id).flat_map(|problem| &problem.merged_ids);
+    for id in merged_ids.chain([id]) {
+        match (&request, &problem) {
+            (MuteRequest::Unmute(_), _) if mutes.unmute(id) => {}
+            (MuteRequest::Unmute(_), _) => return Err(MuteError::NotMuted(id.clone())),
+            (_, Some(problem)) => mutes.mute(id, problem.severity),
+            _ if mutes.covers(id, ProblemSeverity::Advice) => {}
+            _ => return Err(MuteError::UnknownProblem(id.clone())),
         }
-        MuteRequest::List | MuteRequest::Mute(_) => return Ok(ids),
-        MuteRequest::Unmute(id) if ids.contains(&id) => ids.retain(|muted| *muted != id),
-        MuteRequest::Unmute(id) => return Err(MuteError::NotMuted(id)),
     }
-    let changes = SettingsSpec { muted_problems: Some(ids.clone()), ..SettingsSpec::default() };
-    change_settings(client, &changes).await?;
-    Ok(ids)
+    if mutes != stored {
+        let muted_problems = Some(mutes.0.iter().cloned().collect());
+        change_settings(client, &SettingsSpec { muted_problems, ..SettingsSpec::default() }).await?;
+    }
+    Ok(mutes)
 }

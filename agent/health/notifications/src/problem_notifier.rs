@@ -1,19 +1,22 @@
 //! Decides on the leader which changes of the ledger are sent, and when.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_socket::{ListedProblem, ProblemKey};
-use problem_kinds::{ProblemKind, ProblemSeverity};
-use problem_ledger::ProblemLedger;
+use problem_kinds::ProblemKind;
+use problem_ledger::{ProblemEnding, ProblemLedger};
 use serde::{Deserialize, Serialize};
 use sys::Backoff;
 
 use crate::message::{Notification, ProblemChange, ProblemText, ProblemTransition};
+use crate::mute::MessageFilter;
 
 /// A change waits this long for other changes with the same cause.
 const GATHERING_TIME: Duration = Duration::from_secs(30);
-/// After a burst of messages, only one is sent in each interval. Changes are gathered meanwhile.
+/// Further outages within this time after a message about an outage share the next message.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(120);
+/// After a burst of messages without an outage, only one is sent in each interval. Changes are gathered meanwhile.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(900);
 const MESSAGE_BURST: u32 = 6;
 pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(300));
@@ -48,12 +51,10 @@ pub struct NotificationRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct AnnouncedProblem {
-    /// `None` if an older agent has announced the problem.
     key: Option<ProblemKey>,
     text: ProblemText,
     reporting_nodes: Vec<String>,
-    /// The end of an expiring entry is not sent, because nothing was repaired.
-    is_expiring: bool,
+    ending: ProblemEnding,
 }
 
 impl NotificationRecord {
@@ -63,8 +64,8 @@ impl NotificationRecord {
             ListedProblem {
                 id,
                 key: key.unwrap_or_default(),
-                severity: text.severity.unwrap_or(ProblemSeverity::AtRisk),
-                headline: text.subject().to_owned(),
+                severity: text.severity,
+                headline: text.headline,
                 explanation: text.explanation,
                 reporting_nodes,
                 ..ListedProblem::default()
@@ -80,6 +81,9 @@ pub struct ProblemNotifier {
     has_unsaved_changes: bool,
     next_attempt_at: Duration,
     retry: Backoff,
+    /// The server refuses all messages until this time.
+    blocked_until: Duration,
+    next_outage_message_at: Duration,
     /// When a whole burst of messages is allowed again.
     burst_restored_at: Duration,
 }
@@ -91,6 +95,8 @@ impl ProblemNotifier {
             has_unsaved_changes: false,
             next_attempt_at: now,
             retry: RETRY_BACKOFF,
+            blocked_until: now,
+            next_outage_message_at: now,
             burst_restored_at: now,
         }
     }
@@ -99,35 +105,41 @@ impl ProblemNotifier {
     pub fn observe(
         &mut self,
         ledger: &ProblemLedger,
-        muted_ids: &BTreeSet<String>,
+        filter: &MessageFilter,
         now: Duration,
     ) -> Option<Notification> {
-        let was_idle = !self.has_waiting_changes();
-        self.forget_muted(muted_ids);
-        let (open, closed) =
-            std::mem::take(&mut self.record.announced).into_iter().partition(|(id, _)| ledger.is_open(id));
-        self.record.announced = open;
-        self.has_unsaved_changes |= !closed.is_empty();
-        for (id, announced) in closed.into_iter().filter(|(_, announced)| !announced.is_expiring) {
-            self.queue_change(&id, ProblemTransition::Ended, announced.text);
-        }
-        for (_, announced) in self.record.announced.iter_mut().filter(|(id, _)| ledger.is_expiring(id)) {
-            self.has_unsaved_changes |= !std::mem::replace(&mut announced.is_expiring, true);
-        }
-        for problem in ledger.lasting_problems() {
-            // A message about failing notifications could only arrive after the end of the problem.
-            if !muted_ids.contains(&problem.id)
-                && problem.key.reason != ProblemKind::NotificationsFailing.reason()
-            {
-                self.announce(problem);
+        let (was_idle, had_outage) = (!self.has_waiting_changes(), self.has_waiting_outage());
+        let earlier_record = self.record.clone();
+        self.record.waiting.retain(|change| filter.allows(&change.id, change.text.severity));
+        for (id, mut announced) in std::mem::take(&mut self.record.announced) {
+            match ledger.expected_ending(&id) {
+                _ if !filter.allows(&id, announced.text.severity) => {}
+                Some(ending) => {
+                    announced.ending = ending;
+                    self.record.announced.insert(id, announced);
+                }
+                None if announced.ending == ProblemEnding::Expired => {}
+                None => self.queue_change(&id, ProblemTransition::Ended, announced.ending, announced.text),
             }
         }
-        if was_idle {
+        // A message about failing notifications could only arrive after the end of the problem.
+        let problems = ledger.lasting_problems().iter();
+        for problem in
+            problems.filter(|problem| problem.key.reason != ProblemKind::NotificationsFailing.reason())
+        {
+            self.announce(problem, filter);
+        }
+        self.has_unsaved_changes |= self.record != earlier_record;
+        if self.has_waiting_outage() && !had_outage {
+            // Neither the budget nor the failed attempts of other messages delay an outage.
+            self.retry.reset();
+            self.next_attempt_at = self.next_outage_message_at.max(now + GATHERING_TIME);
+        } else if was_idle {
             let allowed_at = self.burst_restored_at.saturating_sub(MESSAGE_INTERVAL * (MESSAGE_BURST - 1));
             self.next_attempt_at = allowed_at.max(now + GATHERING_TIME);
         }
         match &self.record.waiting[..] {
-            _ if now < self.next_attempt_at => None,
+            _ if now < self.next_attempt_at.max(self.blocked_until) => None,
             [] => self.record.waiting_update.as_deref().map(Notification::update_installed),
             changes => Some(Notification::of_changes(changes)),
         }
@@ -143,13 +155,17 @@ impl ProblemNotifier {
 
     pub fn record_delivery(&mut self, is_delivered: bool, now: Duration) {
         if is_delivered {
+            if self.has_waiting_outage() {
+                self.next_outage_message_at = now + OUTAGE_INTERVAL;
+            } else {
+                self.burst_restored_at = self.burst_restored_at.max(now) + MESSAGE_INTERVAL;
+            }
             if self.record.waiting.is_empty() {
                 self.record.waiting_update = None;
             }
             self.record.waiting.clear();
             self.has_unsaved_changes = true;
             self.retry.reset();
-            self.burst_restored_at = self.burst_restored_at.max(now) + MESSAGE_INTERVAL;
         } else {
             self.next_attempt_at = now + self.retry.next_delay();
         }
@@ -157,7 +173,7 @@ impl ProblemNotifier {
 
     /// Obeys the `Retry-After` of a server.
     pub fn postpone_until(&mut self, time: Duration) {
-        self.next_attempt_at = self.next_attempt_at.max(time);
+        self.blocked_until = time;
     }
 
     pub fn has_waiting_changes(&self) -> bool {
@@ -174,50 +190,54 @@ impl ProblemNotifier {
         self.has_unsaved_changes = false;
     }
 
-    fn forget_muted(&mut self, muted_ids: &BTreeSet<String>) {
-        let NotificationRecord { announced, waiting, .. } = &mut self.record;
-        let count = announced.len() + waiting.len();
-        announced.retain(|id, _| !muted_ids.contains(id));
-        waiting.retain(|change| !muted_ids.contains(&change.id));
-        self.has_unsaved_changes |= announced.len() + waiting.len() != count;
+    fn has_waiting_outage(&self) -> bool {
+        self.record.waiting.iter().any(ProblemChange::is_outage)
     }
 
-    /// A problem is sent a second time only if a warning has become an outage.
-    fn announce(&mut self, problem: &ListedProblem) {
-        let is_news = self.record.announced.get(&problem.id).is_none_or(|announced| {
-            problem.severity == ProblemSeverity::Down && announced.text.severity > Some(ProblemSeverity::Down)
-        });
-        if is_news {
-            let text = ProblemText::from(problem);
-            self.queue_change(&problem.id, ProblemTransition::Began, text.clone());
-            let (key, reporting_nodes) = (Some(problem.key.clone()), problem.reporting_nodes.clone());
-            self.record.announced.insert(
-                problem.id.clone(),
-                AnnouncedProblem { key, text, reporting_nodes, is_expiring: problem.is_expiring },
-            );
-        } else if let Some(announced) = self.record.announced.get_mut(&problem.id) {
-            self.has_unsaved_changes |= announced.is_expiring != problem.is_expiring;
-            announced.is_expiring = problem.is_expiring;
+    /// A problem is sent again whenever it has become worse.
+    fn announce(&mut self, problem: &ListedProblem, filter: &MessageFilter) {
+        let (id, text) = (&problem.id, ProblemText::from(problem));
+        let known_severity = self.record.announced.get(id).map(|announced| announced.text.severity);
+        match known_severity {
+            Some(severity) if severity == problem.severity => return,
+            Some(severity) if !filter.allows(id, problem.severity) => {
+                self.record.announced.remove(id);
+                let text = ProblemText { severity, ..text };
+                return self.queue_change(id, ProblemTransition::Ended, ProblemEnding::Lessened, text);
+            }
+            Some(severity) if severity < problem.severity => {}
+            _ if !filter.allows(id, problem.severity) => return,
+            _ => self.queue_change(id, ProblemTransition::Began, ProblemEnding::default(), text.clone()),
         }
+        let (key, reporting_nodes) = (Some(problem.key.clone()), problem.reporting_nodes.clone());
+        let ending = if problem.is_expiring { ProblemEnding::Expired } else { ProblemEnding::Repaired };
+        self.record.announced.insert(id.clone(), AnnouncedProblem { key, text, reporting_nodes, ending });
     }
 
-    fn queue_change(&mut self, id: &str, transition: ProblemTransition, text: ProblemText) {
+    fn queue_change(
+        &mut self,
+        id: &str,
+        transition: ProblemTransition,
+        ending: ProblemEnding,
+        text: ProblemText,
+    ) {
         use ProblemTransition::{Began, BeganAndEnded, Ended};
-        self.has_unsaved_changes = true;
         let waiting = &mut self.record.waiting;
-        let position = waiting.iter().position(|change| change.id == id);
-        let transition = match (position.map(|position| waiting.remove(position).transition), transition) {
+        let earlier =
+            waiting.iter().position(|change| change.id == id).map(|position| waiting.remove(position));
+        let transition = match (earlier.map(|change| (change.transition, change.text.severity)), transition) {
             // The end of the problem was never sent, so the last notification is correct again.
-            (Some(Ended), Began) => return,
-            (Some(Began), Ended) => BeganAndEnded,
+            (Some((Ended, severity)), Began) if severity <= text.severity => return,
+            (Some((Began, _)), Ended) => BeganAndEnded,
             _ => transition,
         };
-        waiting.push(ProblemChange { id: id.to_owned(), transition, text });
-        // Only past problems are dropped. The others are limited by the size of the ledger.
-        let is_past = |change: &ProblemChange| change.transition == BeganAndEnded;
-        if let Some(oldest) = waiting.iter().position(is_past).filter(|_| waiting.len() > MAX_WAITING_CHANGES)
-        {
-            waiting.remove(oldest);
+        waiting.push(ProblemChange { id: id.to_owned(), transition, ending, text });
+        // Only past problems are dropped: the least severe, and of those the oldest.
+        let past = waiting.iter().enumerate().filter(|(_, change)| change.transition == BeganAndEnded);
+        let position =
+            past.rev().max_by_key(|(_, change)| change.text.severity).map(|(position, _)| position);
+        if let Some(position) = position.filter(|_| waiting.len() > MAX_WAITING_CHANGES) {
+            waiting.remove(position);
         }
     }
 }

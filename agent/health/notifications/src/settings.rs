@@ -84,7 +84,7 @@ impl NotificationSettings {
         let enabled = self.is_enabled();
         let secret_name = enabled.then(|| self.source.as_deref().unwrap_or(SECRETS.published).to_owned());
         SettingsSpec {
-            notifications: Some(NotificationsSpec { enabled, secret_name }),
+            notifications: Some(NotificationsSpec { enabled, secret_name, advice: None }),
             ..SettingsSpec::default()
         }
     }

@@ -2,6 +2,7 @@
 
 mod endings;
 mod history;
+mod outages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use problem_ledger::{ClockReading, ClusterFact, LedgerRecord, ProblemLedger, Rec
 use proptest::prelude::*;
 
 use crate::message::ProblemTransition;
-use crate::{Notification, NotificationRecord, OutageNotifier, ProblemNotifier};
+use crate::{MessageFilter, Notification, NotificationRecord, OutageNotifier, ProblemNotifier};
 
 const TICK: Duration = Duration::from_secs(10);
 const LEADER_LOST: &str = "Bramble: the cluster has no leader";
@@ -39,7 +40,7 @@ struct SimulatedCluster {
     shown_list: ProblemList,
     evidence: SimulatedEvidence,
     facts: Vec<ClusterFact>,
-    muted_ids: BTreeSet<String>,
+    filter: MessageFilter,
     unix_time: i64,
     /// How far the wall clocks are off. Zero means that a time server has set them.
     clock_error: i64,
@@ -54,6 +55,7 @@ struct SimulatedCluster {
 struct SimulatedEvidence {
     /// The names of the objects that do not work, whether or not the rules find them.
     broken_names: BTreeSet<String>,
+    deleted_names: BTreeSet<String>,
     /// The last node reports all faults.
     reporter_uptime: Duration,
     is_unjudged: bool,
@@ -62,6 +64,10 @@ struct SimulatedEvidence {
 impl RecoveryEvidence for SimulatedEvidence {
     fn is_working(&self, object: &ProblemObject) -> bool {
         !self.broken_names.contains(&object.name)
+    }
+
+    fn was_deleted(&self, object: &ProblemObject, _: i64) -> bool {
+        self.deleted_names.contains(&object.name)
     }
 
     fn is_unjudged(&self, _: &ListedProblem) -> bool {
@@ -75,7 +81,7 @@ impl RecoveryEvidence for SimulatedEvidence {
 
 fn pass_through_store<T: serde::Serialize + serde::de::DeserializeOwned>(record: &T) -> T {
     let stored = serde_json::to_vec(record).expect("JSON");
-    assert!(stored.len() < 80_000);
+    assert!(stored.len() < 200_000);
     serde_json::from_slice(&stored).expect("a record")
 }
 
@@ -155,7 +161,7 @@ impl SimulatedCluster {
             (ledger, ProblemNotifier::new(self.record.clone(), now))
         });
         let mut report = ledger.report(now);
-        report.muted_ids.clone_from(&self.muted_ids);
+        report.muted_ids.clone_from(&self.filter.mutes);
         self.shown_list = self.list.clone();
         report.apply_to(&mut self.shown_list, &self.evidence);
         ledger.observe(&self.shown_list, &self.facts, clock);
@@ -167,7 +173,7 @@ impl SimulatedCluster {
         if let Some(id) = self.installed_update {
             problems.observe_update(id, "Version 2 was installed.");
         }
-        if let Some(message) = problems.observe(ledger, &self.muted_ids, now) {
+        if let Some(message) = problems.observe(ledger, &self.filter, now) {
             self.received.extend(is_online.then_some(message));
             problems.record_delivery(is_online, now);
         }
@@ -237,13 +243,20 @@ fn reboots_of_all_nodes_in_turn_send_and_write_nothing() {
 }
 
 #[test]
-fn warning_is_sent_again_only_for_its_first_lasting_outage() {
+fn warning_is_sent_again_for_each_lasting_outage() {
     use ProblemSeverity::{AtRisk, Down};
     let mut cluster = SimulatedCluster::new();
     cluster.set_problems([1]);
-    for (severity, minutes, messages) in
-        [(AtRisk, 9, 1), (Down, 1, 0), (AtRisk, 9, 0), (Down, 9, 1), (AtRisk, 9, 0), (Down, 9, 0)]
-    {
+    for (severity, minutes, messages) in [
+        (AtRisk, 9, 1),
+        (Down, 1, 0),
+        (AtRisk, 9, 0),
+        (Down, 9, 1),
+        (AtRisk, 1, 0),
+        (Down, 9, 0),
+        (AtRisk, 9, 0),
+        (Down, 9, 1),
+    ] {
         cluster.list.problems[0].severity = severity;
         assert_eq!(cluster.run(minutes).len(), messages);
     }
@@ -252,14 +265,14 @@ fn warning_is_sent_again_only_for_its_first_lasting_outage() {
 #[test]
 fn muted_problem_is_listed_but_sent_only_after_unmuting() {
     let mut cluster = SimulatedCluster::new();
-    cluster.muted_ids.insert("app1".into());
+    cluster.filter.mutes.mute("app1", ProblemSeverity::Down);
     cluster.set_problems([1, 2]);
     assert_eq!(cluster.run(30), ["Bramble: app2"]);
     assert_eq!(
         Vec::from_iter(cluster.shown_list.problems.iter().map(|problem| problem.is_muted)),
         [true, false]
     );
-    cluster.muted_ids = ["app2".into()].into();
+    cluster.filter.mutes.0 = ["app2@down".into()].into();
     assert_eq!(cluster.run(30), ["Bramble: app1"]);
     cluster.set_problems([]);
     assert_eq!(cluster.run(30), ["Bramble: resolved: app1"]);
@@ -301,10 +314,11 @@ fn flapping_problem_or_leader_gives_few_messages_in_a_day() {
 }
 
 #[test]
-fn stream_of_different_problems_is_limited() {
+fn stream_of_different_risks_is_limited() {
     let mut cluster = SimulatedCluster::new();
     for id in 0..100 {
         cluster.set_problems([id]);
+        cluster.list.problems[0].severity = ProblemSeverity::AtRisk;
         cluster.run(3);
     }
     assert!((20..=26).contains(&cluster.received.len()), "{}", cluster.received.len());
@@ -381,7 +395,7 @@ proptest! {
                     let hidden_problems = std::mem::take(&mut cluster.list.problems);
                     let open_ids = |cluster: &SimulatedCluster| {
                         let ledger = ProblemLedger::new(cluster.ledger_record.clone(), ClockReading::default());
-                        Vec::from_iter(hidden_problems.iter().map(|problem| problem.id.clone()).filter(|id| ledger.is_open(id)))
+                        Vec::from_iter(hidden_problems.iter().map(|problem| problem.id.clone()).filter(|id| ledger.expected_ending(id).is_some()))
                     };
                     let before = open_ids(&cluster);
                     cluster.clock_error = (value as i64 - 4) * 10_000_000;

@@ -10,7 +10,7 @@ use problem_ledger::{ClusterFact, LedgerReport};
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::EventRow;
 use problems::text::sanitize_name;
-use problems::{build_problem_list, collect_problems, needs_stored_volumes};
+use problems::{build_problem_list, needs_stored_volumes};
 
 use crate::cluster_watcher::ClusterWatcher;
 use crate::reports::{
@@ -92,8 +92,7 @@ impl ProblemFinder {
 
     fn find_problems(&self, machines: &MachineCache, ledger: &LedgerReport) -> ProblemList {
         let (raft, cache) = (self.watcher.raft_status(), self.watcher.cache());
-        let observed = collect_problems(&cache, &raft, machines, Timestamp::now());
-        build_problem_list(&observed, &cache, &raft, machines, ledger)
+        build_problem_list(&cache, &raft, machines, ledger, Timestamp::now()).0
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use agent_socket::{ListedProblem, ProblemList};
-use problem_kinds::{ProblemSeverity, Remedy, scale_problem_delay};
+use problem_kinds::{ProblemKind, ProblemSeverity, Remedy, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use sys::doubled_delay;
 
@@ -26,10 +26,9 @@ const OBJECT_FAULT_CLOSING_DELAY: Duration = Duration::from_secs(300);
 const RECURRENCE_MEMORY: Duration = Duration::from_secs(24 * 3600);
 /// If the list could not be read for longer, the time in between does not count as observed.
 const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(60);
-/// Further problems wait until others are closed. Problems of the severity Down have a reserve.
-const MAX_OPEN_PROBLEMS: usize = 100;
-const RESERVE_FOR_OUTAGES: usize = 20;
-/// Other nodes refuse a report of more than 256 KiB.
+/// Further problems of the same severity wait until others are closed. Outages have no limit.
+const MAX_OPEN_PROBLEMS_OF_SEVERITY: usize = 60;
+const MAX_REMEMBERED_CLOSINGS: usize = 100;
 const MAX_STORED_TEXT_BYTES: usize = 400;
 const MAX_STORED_OBJECTS: usize = 8;
 /// Later changes of an open problem are only written together with other changes, so a flapping problem wears no card.
@@ -47,11 +46,18 @@ pub struct LedgerRecord {
     history: ClusterHistory,
 }
 
-impl LedgerRecord {
-    /// Returns a report without open problems, which only a leader can judge.
-    pub fn report_history(&self, unix_now: i64) -> LedgerReport {
-        LedgerReport { history: self.history.list_recent(unix_now), ..LedgerReport::default() }
-    }
+/// Why a problem is no longer reported to the owner.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ProblemEnding {
+    #[default]
+    Repaired,
+    /// The object or its data is gone.
+    Deleted,
+    /// Nothing shows a repair, so the end is not sent.
+    Expired,
+    /// The problem continues with a severity that is not sent.
+    Lessened,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -66,13 +72,15 @@ struct OpenProblem {
     is_saved_as_working: bool,
     /// True if an application or a node was down when the problem was last listed.
     is_down: bool,
-    /// Goes into the history when the problem is closed.
+    #[serde(skip)]
+    is_deleted: bool,
+    /// Goes into the history when the outage has ended.
     outage: Option<Incident>,
     #[serde(skip)]
     changes: u32,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct ProblemTimers {
     last_listed_at: Option<Duration>,
     listed_in_total: Duration,
@@ -97,7 +105,12 @@ pub struct ProblemLedger {
 
 impl ProblemLedger {
     pub fn new(mut record: LedgerRecord, clock: ClockReading) -> Self {
-        record.open.values_mut().for_each(|open| open.has_worked = open.is_saved_as_working);
+        for open in record.open.values_mut() {
+            open.has_worked = open.is_saved_as_working;
+            // This agent has no rule for the fault, so it cannot see a repair.
+            let key = &open.problem.key;
+            open.problem.is_expiring |= key.is_reported && ProblemKind::from_reason(&key.reason).is_none();
+        }
         let ids = record.open.keys().chain(record.closings.keys());
         Self {
             timers: ids.map(|id| (id.clone(), ProblemTimers::default())).collect(),
@@ -109,7 +122,7 @@ impl ProblemLedger {
         }
     }
 
-    /// Opens a problem that an agent without a ledger has sent to the owner, so that its end also needs evidence.
+    /// Opens a problem that was sent to the owner although the ledger's write has failed, so that its end also needs evidence.
     pub fn adopt(&mut self, problem: ListedProblem) {
         self.timers.entry(problem.id.clone()).or_default();
         let since = self.clock.time_before(Duration::ZERO);
@@ -140,13 +153,13 @@ impl ProblemLedger {
         }
     }
 
-    pub fn is_open(&self, id: &str) -> bool {
-        self.record.open.contains_key(id)
-    }
-
-    /// Whether an open problem can end without evidence of a repair.
-    pub fn is_expiring(&self, id: &str) -> bool {
-        self.record.open.get(id).is_some_and(|open| open.problem.is_expiring)
+    /// Returns how a problem would end now, or `None` if it is not open.
+    pub fn expected_ending(&self, id: &str) -> Option<ProblemEnding> {
+        Some(match self.record.open.get(id)? {
+            open if open.problem.is_expiring => ProblemEnding::Expired,
+            open if open.is_deleted => ProblemEnding::Deleted,
+            _ => ProblemEnding::Repaired,
+        })
     }
 
     /// The open problems of the last list. A change of a severity shows here only after it has lasted.
@@ -166,7 +179,8 @@ impl ProblemLedger {
         });
         LedgerReport {
             open_problems: open_problems.collect(),
-            ..self.record.report_history(self.clock.unix_seconds)
+            history: self.record.history.list_recent(self.clock.unix_seconds),
+            ..LedgerReport::default()
         }
     }
 
@@ -222,62 +236,87 @@ impl ProblemLedger {
         let has_lasted = |time: Duration| time > scale_problem_delay(OPENING_DELAY);
         let is_due = has_lasted(timers.listed_for)
             || timers.listed_in_total > scale_problem_delay(INTERMITTENT_OPENING_DELAY);
-        let has_room =
-            self.record.open.len() < MAX_OPEN_PROBLEMS - if is_down { 0 } else { RESERVE_FOR_OUTAGES };
-        let is_new = !self.record.open.contains_key(&problem.id);
-        if is_new && !(is_due && has_room) {
+        let (timers, is_new) = (*timers, !self.record.open.contains_key(&problem.id));
+        if is_new && !(is_due && self.has_room_for(problem.severity)) {
             return;
         }
+        let lessening_delay = scale_problem_delay(self.closing_delay(&problem.id));
         let since = self.clock.time_before(timers.listed_in_total);
-        let open = self
-            .record
-            .open
-            .entry(problem.id.clone())
-            .or_insert_with(|| OpenProblem { since, ..OpenProblem::default() });
-        let severity = if is_new || has_lasted(timers.severity_for.1) {
-            problem.severity
-        } else {
-            open.problem.severity
-        };
+        let new_problem = || OpenProblem { problem: problem.clone(), since, ..OpenProblem::default() };
+        let open = self.record.open.entry(problem.id.clone()).or_insert_with(new_problem);
+        // A lower severity is like an end, so that a problem that keeps getting worse is not sent each time.
+        let (earlier_severity, (_, severity_for)) = (open.problem.severity, timers.severity_for);
+        let is_lessened = problem.severity > earlier_severity && severity_for > lessening_delay;
+        let is_worse = problem.severity < earlier_severity && has_lasted(severity_for);
+        let severity = if is_lessened || is_worse { problem.severity } else { earlier_severity };
         let problem = ListedProblem { severity, ..problem.clone() };
+        self.has_unsaved_changes |= is_new || is_lessened || is_worse;
         // Texts contain ages and counts, so a change of them is not worth a write.
-        if !is_new
-            && (severity != open.problem.severity || problem.reporting_nodes != open.problem.reporting_nodes)
+        if problem.reporting_nodes != open.problem.reporting_nodes
+            || problem.is_expiring != open.problem.is_expiring
         {
             self.has_unsaved_changes |= open.count_change();
         }
         // The next leader must not take a problem that has returned for repaired.
         self.has_unsaved_changes |= std::mem::take(&mut open.is_saved_as_working);
-        (open.problem, open.has_worked, open.is_down) = (to_stored(&problem), false, is_down);
+        (open.problem, open.is_down) = (to_stored(&problem), is_down);
+        (open.has_worked, open.is_deleted) = (false, false);
         if is_down && open.outage.is_none() && (is_new || has_lasted(timers.down_for)) {
             open.outage = Some(Incident::outage(&open.problem.headline, timers.down_for, self.clock));
             self.has_unsaved_changes = true;
         }
         open.extend_outage(self.clock.time_before(Duration::ZERO));
-        self.has_unsaved_changes |= is_new;
+        if is_lessened {
+            self.record_ending(&problem.id);
+        }
         self.lasting_problems.push(problem);
     }
 
+    fn has_room_for(&self, severity: ProblemSeverity) -> bool {
+        let equals = self.record.open.values().filter(|open| open.problem.severity == severity);
+        severity == ProblemSeverity::Down || equals.count() < MAX_OPEN_PROBLEMS_OF_SEVERITY
+    }
+
+    fn closing_delay(&self, id: &str) -> Duration {
+        let closings = self.record.closings.get(id).copied().unwrap_or_default();
+        doubled_delay(FIRST_CLOSING_DELAY, closings.saturating_mul(2), MAX_CLOSING_DELAY)
+    }
+
+    fn record_ending(&mut self, id: &str) {
+        let LedgerRecord { open, closings, history } = &mut self.record;
+        if let Some(outage) = open.get_mut(id).and_then(|open| open.outage.take()) {
+            history.add(outage);
+        }
+        if closings.contains_key(id) || closings.len() < MAX_REMEMBERED_CLOSINGS {
+            let count = closings.entry(id.to_owned()).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+
     fn observe_absent(&mut self, id: &str, list: &ProblemList, elapsed: Duration) {
+        let mut delay = self.closing_delay(id);
         let Some(timers) = self.timers.get_mut(id) else { return };
         let ProblemTimers { last_listed_at, listed_in_total, absent_for, .. } = *timers;
         let absent_for = absent_for + elapsed;
         *timers = ProblemTimers { last_listed_at, listed_in_total, absent_for, ..ProblemTimers::default() };
-        let closings = self.record.closings.get(id).copied().unwrap_or_default();
+        let has_closings = self.record.closings.contains_key(id);
         let Some(open) = self.record.open.get_mut(id) else {
             if absent_for > scale_problem_delay(SIGHTING_MEMORY) {
                 timers.listed_in_total = Duration::ZERO;
             }
             if absent_for
-                > scale_problem_delay(if closings > 0 { RECURRENCE_MEMORY } else { SIGHTING_MEMORY })
+                > scale_problem_delay(if has_closings { RECURRENCE_MEMORY } else { SIGHTING_MEMORY })
             {
                 self.timers.remove(id);
                 self.has_unsaved_changes |= self.record.closings.remove(id).is_some();
             }
             return;
         };
+        open.is_deleted = list.deleted_ids.contains(id);
         let unconfirmed = list.problems.iter().find(|problem| problem.id == id);
-        open.problem.is_expiring |= unconfirmed.is_some_and(|problem| problem.is_expiring);
+        if unconfirmed.is_some_and(|problem| problem.is_expiring) && !open.problem.is_expiring {
+            (open.problem.is_expiring, self.has_unsaved_changes) = (true, true);
+        }
         if list.unproven_ids.contains(id) {
             timers.absent_for = Duration::ZERO;
             return;
@@ -292,18 +331,13 @@ impl ProblemLedger {
             open.is_saved_as_working = open.count_change();
             self.has_unsaved_changes |= open.is_saved_as_working;
         }
-        let mut delay = doubled_delay(FIRST_CLOSING_DELAY, closings.saturating_mul(2), MAX_CLOSING_DELAY);
         if open.problem.key.is_reported {
             delay = delay.max(OBJECT_FAULT_CLOSING_DELAY);
         }
         if absent_for > scale_problem_delay(delay) {
             timers.listed_in_total = Duration::ZERO;
-            if let Some(outage) = self.record.open.remove(id).and_then(|open| open.outage) {
-                self.record.history.add(outage);
-            }
-            if closings > 0 || self.record.closings.len() < MAX_OPEN_PROBLEMS {
-                self.record.closings.insert(id.to_owned(), closings.saturating_add(1));
-            }
+            self.record_ending(id);
+            self.record.open.remove(id);
             self.has_unsaved_changes = true;
         }
     }
@@ -334,6 +368,9 @@ fn to_stored(problem: &ListedProblem) -> ListedProblem {
         headline: shorten(&problem.headline),
         explanation: shorten(&problem.explanation),
         affected_objects: affected_objects.take(MAX_STORED_OBJECTS).cloned().collect(),
+        objects: problem.objects.iter().take(MAX_STORED_OBJECTS).cloned().collect(),
+        merged_ids: Vec::new(),
+        is_stale: false,
         next_step: String::new(),
         remedy: Remedy::new(),
         ..problem.clone()

@@ -9,13 +9,15 @@
 //! The rules see only the present, so a problem also leaves their result when its reporter restarts or its pod is replaced.
 //! The leader's [`ProblemLedger`] opens each problem that lasts, and closes it only after the thing has worked for a while.
 //!
-//! **Invariants:** the crate does no I/O and reads no clock; the [`LedgerRecord`] has a limited size, and has to be written
+//! **Invariants:** the crate does no I/O and reads no clock; each lasting outage is opened; the [`LedgerRecord`] has to be written
 //! only when something begins or ends; the wall clock decides nothing but the times in the history.
 
 mod history;
 mod ledger;
+mod mutes;
 mod report;
 
 pub use history::{ClockReading, ClusterFact};
-pub use ledger::{LedgerRecord, ProblemLedger};
+pub use ledger::{LedgerRecord, ProblemEnding, ProblemLedger};
+pub use mutes::MutedProblems;
 pub use report::{LedgerReport, RecoveryEvidence};

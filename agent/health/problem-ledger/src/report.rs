@@ -1,20 +1,25 @@
 //! Combines what the rules find now with what the leader remembers. Every node does this for each list.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use agent_socket::{HistoryEntry, ListedProblem, ProblemList, ProblemObject};
 use problem_kinds::{ProblemSeverity, Remedy, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 
+use crate::mutes::MutedProblems;
+
 /// After a restart of its agent or a change of the leader, a part needs up to this time to find a fault again.
 const NODE_FAULT_WARM_UP: Duration = Duration::from_secs(3 * 60);
 const OBJECT_FAULT_WARM_UP: Duration = Duration::from_secs(10 * 60);
+/// Other nodes refuse a report of more than 256 KiB.
+const MAX_SHARED_PROBLEMS: usize = 100;
 
 /// What the current objects and the reports of the nodes say about a problem that the rules no longer find.
 pub trait RecoveryEvidence {
     /// Whether the object works or was deleted. An object that is starting does not work yet.
     fn is_working(&self, object: &ProblemObject) -> bool;
+    /// Whether the object no longer exists, or is a claim that was created again after this Unix time.
+    fn was_deleted(&self, object: &ProblemObject, since: i64) -> bool;
     /// Whether a node that can report the problem says that it has no result yet.
     fn is_unjudged(&self, problem: &ListedProblem) -> bool;
     /// Returns `None` if the node's agent is too old to tell.
@@ -28,7 +33,7 @@ pub struct LedgerReport {
     pub(crate) open_problems: Vec<OpenProblemReport>,
     /// The last 30 days, newest first.
     pub history: Vec<HistoryEntry>,
-    pub muted_ids: BTreeSet<String>,
+    pub muted_ids: MutedProblems,
     /// When a test restore of the nightly backups last succeeded, in seconds since 1970.
     pub restore_proved_at: Option<i64>,
 }
@@ -46,8 +51,20 @@ pub(crate) struct OpenProblemReport {
 }
 
 impl LedgerReport {
+    /// Keeps the worst problems, so that the report can be sent to another node.
+    #[must_use]
+    pub fn shortened(mut self) -> Self {
+        self.open_problems.sort_by_key(|open| open.problem.severity);
+        self.open_problems.truncate(MAX_SHARED_PROBLEMS);
+        self
+    }
+
     /// Adds the history, marks muted problems, and keeps the open problems whose end nothing shows.
     pub fn apply_to(&self, list: &mut ProblemList, evidence: &impl RecoveryEvidence) {
+        // The node that has seen the repair of a site forgets it, and the node that has seen the failure never learns of it.
+        let is_open =
+            |id: &str| self.open_problems.iter().any(|open| open.problem.id == id && !open.has_worked);
+        list.problems.retain(|problem| !problem.is_stale || is_open(&problem.id));
         let mut absent_problems = Vec::new();
         for open in &self.open_problems {
             match list.problems.iter_mut().find(|listed| listed.id == open.problem.id) {
@@ -62,13 +79,18 @@ impl LedgerReport {
             if may_last {
                 list.unproven_ids.insert(open.problem.id.clone());
             }
+            if open.has_lost_an_object(evidence) {
+                list.deleted_ids.insert(open.problem.id.clone());
+            }
             if !is_absorbed && !open.has_worked && (may_last || open.is_reporter_warming_up(evidence)) {
                 let is_expiring = open.problem.is_expiring || open.is_forgotten_by_reporter();
                 unconfirmed.push(ListedProblem { is_expiring, ..to_unconfirmed(&open.problem) });
             }
         }
         list.problems.extend(unconfirmed);
-        list.problems.iter_mut().for_each(|problem| problem.is_muted = self.muted_ids.contains(&problem.id));
+        for problem in &mut list.problems {
+            problem.is_muted = self.muted_ids.covers(&problem.id, problem.severity);
+        }
         list.problems.sort_by_key(|problem| problem.severity);
         list.history.clone_from(&self.history);
         list.restore_proved_at = self.restore_proved_at;
@@ -76,6 +98,12 @@ impl LedgerReport {
 }
 
 impl OpenProblemReport {
+    fn has_lost_an_object(&self, evidence: &impl RecoveryEvidence) -> bool {
+        let ListedProblem { key, affected_objects, since, .. } = &self.problem;
+        let claims = affected_objects.iter().filter(|object| object.kind == "PersistentVolumeClaim");
+        claims.chain([&key.to_object()]).any(|object| evidence.was_deleted(object, since.unwrap_or_default()))
+    }
+
     /// Only the requests of an application show that it lacks access. A new leader cannot tell a repair from their absence.
     fn is_forgotten_by_reporter(&self) -> bool {
         self.is_inherited && self.problem.key.kind == "ServiceAccount"
@@ -116,6 +144,9 @@ fn affects(problem: &ListedProblem, object: &ProblemObject) -> bool {
 /// Whether a listed problem can have taken the place of an absent problem. For example, a crashing workload joins the
 /// problem of its node when the node fails, and a certificate that expires soon becomes an expired certificate.
 fn absorbs(listed: &ListedProblem, absent: &ListedProblem, list: &ProblemList) -> bool {
+    if listed.merged_ids.contains(&absent.id) {
+        return true;
+    }
     let object = absent.key.to_object();
     let is_of_same_object = listed.key.to_object() == object;
     if object.namespace.is_empty() {

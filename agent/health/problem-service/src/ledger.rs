@@ -1,6 +1,5 @@
 //! Runs the [`ProblemLedger`] while this node leads, and gives every node the leader's report.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,11 +10,11 @@ use bramble_control_plane::peers::member_client::MemberClient;
 use cluster::raft_status::RaftStatus;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
-use notifications::{SETTINGS_STORE_KEY, StoredNotificationRecord, parse_muted_ids};
+use notifications::{MessageFilter, SETTINGS_STORE_KEY, StoredNotificationRecord};
 use parking_lot::Mutex;
 use problem_finder::{ClusterObservation, ProblemFinder};
 use problem_kinds::scale_problem_delay;
-use problem_ledger::{ClockReading, ClusterFact, LedgerRecord, LedgerReport, ProblemLedger};
+use problem_ledger::{ClockReading, ClusterFact, LedgerReport, ProblemLedger};
 use store::{Kv, Store};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -79,14 +78,14 @@ impl LedgerService {
     pub fn router(&self) -> Router {
         let (for_report, for_time) = (self.clone(), self.clone());
         Router::new()
-            .route(REPORT_PATH, get(move || std::future::ready(Json(for_report.own_report()))))
+            .route(REPORT_PATH, get(move || std::future::ready(Json(for_report.own_report().shortened()))))
             .route(
                 LEADERLESS_TIME_PATH,
                 get(move || std::future::ready(Json(for_time.own_leaderless_time()))),
             )
     }
 
-    /// Without an answer of the leader, the report has the history and the muted problems from this node's replica.
+    /// Without an answer of the leader, the report comes from this node's replica, so that sent problems stay listed.
     pub async fn fetch_report(self) -> LedgerReport {
         let leader = self.raft_status.borrow().leader.clone();
         if let Some(leader) = leader.filter(|leader| *leader != self.members.own_name)
@@ -102,9 +101,9 @@ impl LedgerService {
         self.state.lock().ledger.as_mut().map(access)
     }
 
-    pub(super) fn read_muted_ids(&self) -> BTreeSet<String> {
+    pub(super) fn read_message_filter(&self) -> MessageFilter {
         let settings = self.store.get(cluster_settings::OBJECT_STORE_KEY);
-        settings.map(|stored| parse_muted_ids(&stored.value)).unwrap_or_default()
+        settings.map(|stored| MessageFilter::parse(&stored.value)).unwrap_or_default()
     }
 
     pub async fn run(self, finder: ProblemFinder) {
@@ -113,16 +112,19 @@ impl LedgerService {
     }
 
     fn own_report(&self) -> LedgerReport {
-        let report = self.with_ledger(|ledger| ledger.report(self.clock_origin.elapsed()));
-        let mut report = report.unwrap_or_else(|| self.read_ledger_record().report_history(sys::unix_now()));
-        report.muted_ids = self.read_muted_ids();
+        let report_now = |ledger: &mut ProblemLedger| ledger.report(self.clock_origin.elapsed());
+        let mut report = self.with_ledger(report_now).unwrap_or_else(|| report_now(&mut self.load_ledger()));
+        report.muted_ids = self.read_message_filter().mutes;
         report.restore_proved_at =
             auto_backup::read_test_restore_time(|key| self.store.get(key).map(|stored| stored.value));
         report
     }
 
-    fn read_ledger_record(&self) -> LedgerRecord {
-        read_record(&self.store, RECORD_STORE_KEY).unwrap_or_default()
+    fn load_ledger(&self) -> ProblemLedger {
+        ProblemLedger::new(
+            read_record(&self.store, RECORD_STORE_KEY).unwrap_or_default(),
+            self.read_clock(false),
+        )
     }
 
     fn read_clock(&self, is_synchronized: bool) -> ClockReading {
@@ -134,7 +136,7 @@ impl LedgerService {
     }
 
     async fn follow_problems(&self, finder: &ProblemFinder) {
-        let mut ledger = ProblemLedger::new(self.read_ledger_record(), self.read_clock(false));
+        let mut ledger = self.load_ledger();
         if let Some(StoredNotificationRecord { record, .. }) =
             read_record(&self.store, StoredNotificationRecord::STORE_KEY)
         {

@@ -179,9 +179,9 @@ impl NotifierTask {
             if let Some(update) = read_installed_update(&*self.kv) {
                 notifier.observe_update(update.time.as_second(), &update.message);
             }
-            let muted_ids = self.ledger.read_muted_ids();
+            let filter = self.ledger.read_message_filter();
             let notification =
-                self.ledger.with_ledger(|ledger| notifier.observe(ledger, &muted_ids, self.now()));
+                self.ledger.with_ledger(|ledger| notifier.observe(ledger, &filter, self.now()));
             if let Some(notification) = notification.flatten() {
                 let result = deliver(destination, &notification).await;
                 notifier.record_delivery(result.is_ok(), self.now());

@@ -39,6 +39,9 @@ pub struct ClusterProblem {
     /// All affected objects, also those that are neither named nor counted.
     #[serde(skip)]
     pub affected: BTreeSet<ObjectKey>,
+    /// The ids of other objects with the same advice.
+    #[serde(skip)]
+    pub merged_ids: Vec<String>,
 }
 
 impl ClusterProblem {
@@ -105,6 +108,7 @@ impl ProblemCollector {
     ) -> ProblemCause {
         let default_severity = || ProblemKind::from_reason(&key.reason).map(ProblemKind::severity);
         let severity = diagnosis.severity.or_else(default_severity).unwrap_or_default();
+        let is_stale = diagnosis.is_stale;
         let index = *self.indexes_by_id.entry(key.to_id()).or_insert_with_key(|id| {
             self.problems.push(ClusterProblem {
                 id: id.clone(),
@@ -118,6 +122,7 @@ impl ProblemCollector {
             self.problems.len() - 1
         });
         self.problems[index].severity = self.problems[index].severity.min(severity);
+        self.problems[index].diagnosis.is_stale &= is_stale;
         if !object.kind.is_empty() {
             self.add_named_object(ProblemCause::Listed(index), object);
         }

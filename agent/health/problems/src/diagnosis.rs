@@ -34,6 +34,9 @@ pub struct Diagnosis {
     /// True if the failed object is gone, so that the entry expires without a repair.
     #[serde(skip)]
     pub is_expiring: bool,
+    /// True if no request has shown the fault of a site for some minutes.
+    #[serde(skip)]
+    pub(crate) is_stale: bool,
 }
 
 impl Diagnosis {

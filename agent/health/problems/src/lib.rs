@@ -28,7 +28,4 @@ pub use diagnosis::node::{CopyState, StrandedClaim, plan_recovery};
 pub use diagnosis::{Diagnosis, MachineCondition};
 pub use object_key::ObjectKey;
 pub use problem_list::build_problem_list;
-pub use rules::{
-    EventIndex, MAX_PROBLEMS, collect_problems, explain_pod, explain_pod_by_node, is_proven_working,
-    needs_stored_volumes,
-};
+pub use rules::{EventIndex, MAX_PROBLEMS, explain_pod, explain_pod_by_node, needs_stored_volumes};

@@ -32,7 +32,7 @@ use crate::rows::PodRow;
 pub use events::EventIndex;
 pub use nodes::needs_stored_volumes;
 pub use pods::explain_pod;
-pub use recovery::is_proven_working;
+pub(crate) use recovery::{is_proven_working, was_deleted};
 
 pub const MAX_PROBLEMS: usize = 20;
 
@@ -91,7 +91,7 @@ pub fn explain_pod_by_node(
 }
 
 /// Returns the most severe problems first. Within a severity, problems that can cause others come first.
-pub fn collect_problems(
+pub(crate) fn collect_problems(
     cache: &ClusterCache,
     raft: &RaftStatus,
     machines: &MachineCache,
@@ -106,6 +106,7 @@ pub fn collect_problems(
     nodes::add_machine_problems(&mut problems, &sources);
     objects::add_claim_problems(&mut problems, &sources);
     volumes::add_stopped_writers(&mut problems, &sources);
+    reported::add_failed_name_servers(&mut problems, &sources);
     workloads::add_workload_problems(&mut problems, &sources);
     // Without a leader, no controller starts Jobs, and the cached times are outdated.
     if raft.leader.is_some() {
@@ -115,11 +116,12 @@ pub fn collect_problems(
     reported::add_reported_problems(&mut problems, &sources, reported::is_backend_fault);
     objects::add_site_problems(&mut problems, cache);
     reported::add_reported_problems(&mut problems, &sources, |fault| {
-        !reported::is_backend_fault(fault) && !fault.is(ProblemKind::VolumesUnprotected)
+        !reported::is_backend_fault(fault)
+            && !fault.is(ProblemKind::VolumesUnprotected)
+            && !fault.is(ProblemKind::ExternalServerSilent)
     });
     volumes::add_unprotected_volumes(&mut problems, &sources);
     objects::add_shared_services(&mut problems, cache);
-    objects::add_stopped_services(&mut problems, cache);
     problems.into_problems()
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api_client::WatchProgress;
 use home_network::HomeNetwork;
 use ipnet::IpNet;
-use problem_kinds::ObjectFault;
+use problem_kinds::{ObjectFault, PageSighting};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -37,7 +37,7 @@ pub(crate) enum ControlCommand {
     /// Use endpoints in these networks last, because their nodes do not answer. Replaces the earlier networks.
     Avoid(BTreeSet<IpNet>),
     SetHomeNetwork(HomeNetwork),
-    /// Answer with the faults of sites in JSON.
+    /// Answer with the faults of sites and the served pages in JSON.
     ListFaults,
 }
 
@@ -171,8 +171,11 @@ pub async fn send_home_network(control_socket: &Path, home: HomeNetwork) -> io::
     send_command(control_socket, ControlCommand::SetHomeNetwork(home)).await.map(drop)
 }
 
-/// Asks the process that owns a control socket for the sites whose requests fail, or whose ports are occupied.
-pub async fn fetch_ingress_faults(control_socket: &Path) -> io::Result<Vec<ObjectFault>> {
+/// Asks the process that owns a control socket for the sites whose requests fail, or whose ports are occupied, and
+/// for the pages that it has served.
+pub async fn fetch_ingress_faults(
+    control_socket: &Path,
+) -> io::Result<(Vec<ObjectFault>, Vec<PageSighting>)> {
     let mut stream = send_command(control_socket, ControlCommand::ListFaults).await?;
     let mut json = Vec::new();
     timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut json)).await??;

@@ -449,7 +449,8 @@ impl TableUpdater {
             }
             ControlCommand::Stop => true,
             ControlCommand::ListFaults => {
-                let json = serde_json::to_vec(&self.list_faults()).unwrap_or_default();
+                let answer = (self.list_faults(), self.handler.outcomes.list_served_pages());
+                let json = serde_json::to_vec(&answer).unwrap_or_default();
                 tokio::spawn(async move { stream.write_all(&json).await });
                 false
             }

@@ -29,6 +29,7 @@ use k8s_openapi::api::core::v1::{
 };
 use kube_core::ResourceExt;
 use local_volumes::{LocalVolumeError, LocalVolumes};
+use resources::rules::failure_texts::HOST_PATH_MISMATCH;
 use resources::rules::storage::ephemeral_volume_claim;
 use rustix::mount::MountFlags;
 use sys::is_mount_point;
@@ -86,7 +87,7 @@ pub enum VolumeError {
     Token(#[from] ServiceAccountTokenError),
     #[error("persistentvolumeclaim {claim:?}: its volume is on {nodes}")]
     VolumeOnOtherNode { claim: String, nodes: String },
-    #[error("hostPath type check failed: {path} is not {expected}")]
+    #[error("{HOST_PATH_MISMATCH}: {path} is not {expected}")]
     HostPathType { path: String, expected: &'static str },
     #[error(
         "{0} had data before the cluster was restored, and is empty on this node: mount its disk or put the files \

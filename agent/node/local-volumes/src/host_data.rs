@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use sys::ignore_missing;
 
-pub const AWAITED_DATA_PREFIX: &str = "bramble.io/awaited-data-";
+pub const AWAITED_DATA_PREFIX: &str = resources::rules::failure_texts::AWAITED_DATA_PREFIX;
 /// A restore downloads the files into this directory within the volume.
 pub const UNFINISHED_RESTORE_DIR: &str = ".bramble-restore";
 /// Has the ID of the snapshot while the downloaded files are moved into the volume.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use problem_kinds::{NodeFault, ObjectFault};
+use problem_kinds::{NodeFault, ObjectFault, PageSighting};
 use serde::{Deserialize, Serialize};
 
 pub use disk_writes::DiskWrites;
@@ -74,8 +74,11 @@ pub struct MachineReport {
     pub faults: Vec<NodeFault>,
     /// The faults of objects that the node's agent has found.
     pub object_faults: Vec<ObjectFault>,
-    /// The reasons of object faults whose absence proves nothing yet, because their reporters have just started.
+    /// The reasons of object faults whose absence proves nothing yet, because their reporters have just started or wait for a delay.
     pub unjudged_reasons: Vec<String>,
+    /// Some of the pages that the node's ingress has recently served.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub served_pages: Vec<PageSighting>,
     pub agent_uptime_seconds: Option<u64>,
     /// The ID of this boot, if a power cut or a reset has ended the previous boot.
     pub unclean_boot_id: Option<String>,

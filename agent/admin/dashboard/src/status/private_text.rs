@@ -92,7 +92,10 @@ impl<'a> TextRedactor<'a> {
             let sources = problem_sources(problem, machines);
             status.has_hidden_details |= self.redact(&mut problem.diagnosis.detail, sources);
         }
+        // The hashes of pages would confirm a guessed path.
+        status.machines.iter_mut().for_each(|machine| machine.report.served_pages.clear());
         for fault in status.machines.iter_mut().flat_map(|machine| &mut machine.report.object_faults) {
+            fault.failed_pages.clear();
             self.redact(&mut fault.detail, [ListPermission::new(&fault.kind, &fault.namespace)]);
         }
         for update in status.history.rows.iter_mut().filter(|row| row.kind == HistoryEntryKind::Update) {

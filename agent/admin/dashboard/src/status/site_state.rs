@@ -1,6 +1,7 @@
 //! Judges whether a site works, from the endpoints of its Services and the list of problems.
 
 use api_client::selector::contains_labels;
+use problem_kinds::ProblemKind;
 use problems::ObjectKey;
 use problems::cluster_cache::ClusterCache;
 use problems::machines::MachineCache;
@@ -15,6 +16,8 @@ pub(crate) enum SiteState {
     Ready,
     /// Its workload is scaled to zero.
     Stopped,
+    /// The machine behind its ExternalName does not answer.
+    Asleep,
     Unknown,
     /// A problem affects the site, such as failing requests, or only some backends have a ready pod.
     Degraded,
@@ -26,6 +29,7 @@ impl SiteState {
         match self {
             Self::Ready => "ready",
             Self::Stopped => "stopped",
+            Self::Asleep => "asleep",
             Self::Unknown => "unknown",
             Self::Degraded => "has a problem",
             Self::Down => "down",
@@ -35,7 +39,7 @@ impl SiteState {
     pub(crate) fn status_style(self) -> StatusStyle {
         match self {
             Self::Ready => StatusStyle::Healthy,
-            Self::Stopped | Self::Unknown => StatusStyle::Inactive,
+            Self::Stopped | Self::Asleep | Self::Unknown => StatusStyle::Inactive,
             Self::Degraded | Self::Down => StatusStyle::Problem,
         }
     }
@@ -79,9 +83,16 @@ pub(super) fn judge_site(
         .map(|backend| ObjectKey::new("Service", backend.namespace, backend.service_name));
     let objects = Vec::from_iter(services.chain([ObjectKey::new(site.kind, site.namespace, site.name)]));
     let is_faulty = objects.iter().any(|object| failing.observed.contains(object));
+    let is_asleep = || {
+        machines.object_faults().any(|(_, fault)| {
+            fault.is(ProblemKind::ExternalServerSilent)
+                && objects.contains(&ObjectKey::new(&fault.kind, &fault.namespace, &fault.name))
+        })
+    };
     let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
     match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
         state if is_faulty => state.max(SiteState::Degraded),
+        SiteState::Unknown if is_asleep() => SiteState::Asleep,
         // Faults come from the reports of the nodes. Before the first report, a faulty site would be shown as ready.
         SiteState::Ready if machines.machines().next().is_none() => SiteState::Unknown,
         SiteState::Ready if objects.iter().any(|object| failing.unconfirmed.contains(object)) => {

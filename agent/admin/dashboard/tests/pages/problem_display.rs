@@ -42,7 +42,10 @@ async fn advice_and_muted_problems_do_not_need_attention() {
     );
 
     let mut stream = dashboard.open_event_stream().await;
-    dashboard.api.machines.send_modify(|state| state.ledger.muted_ids = ids.clone().into());
+    dashboard
+        .api
+        .machines
+        .send_modify(|state| state.ledger.muted_ids.0 = [format!("{}@down", ids[0]), ids[1].clone()].into());
     let html = stream.wait_for_section("problems", "Muted <small>2<").await;
     assert_contains(&html, &["Advice <small>1<", &format!("kube-config unmute {}", ids[0])]);
     assert!(!html.contains("Needs attention") && !html.contains("bad\""), "{html}");

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fake::{node_object};
+use crate::fake::node_object;
 use crate::objects::deployment_object;
 use crate::{CREATION_TIMESTAMP, TestDashboard, test_dashboard};
 
@@ -21,7 +21,7 @@ async fn list_problems(dashboard: &TestDashboard) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn workloads_that_cannot_create_pods_need_attention() {
     let dashboard = test_dashboard();
-    let message = "serviceaccount <missing> not found";
+    let message = "error looking up service account default/<missing>: not found";
     let condition =
         json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
     dashboard.put("deployments", "app", deployment_object("app", 1, json!({"conditions": [condition]})));
@@ -91,8 +91,6 @@ async fn service_without_ready_endpoints_is_listed_with_its_cause() {
             "app: The Deployment has 0 of 1 ready replicas.",
             "unready: The Deployment has 0 of 1 ready replicas.",
             "empty: The Service has no endpoints. Its selector matches no running pod.",
-            "stopped: The Deployment is scaled to zero, so the Service stopped does not answer.",
-            "stopped-db: The StatefulSet is scaled to zero, so the Service stopped-db does not answer.",
         ]
     );
 }

@@ -67,7 +67,8 @@ impl StatusInputs<'_> {
     }
 
     fn values_of_leader(&self) -> SettingValues {
-        let mut values = self.spec.select(|field| matches!(field, "mutedProblems" | "timeZone"));
+        let mut values =
+            self.spec.select(|field| matches!(field, "mutedProblems" | "notifications/advice" | "timeZone"));
         values.append(&mut self.published.clone());
         if let Some(Some(report)) = self.nodes.get(self.leader) {
             values.append(&mut report.in_effect.clone());

@@ -1,4 +1,4 @@
-//! The one list of the cluster's problems, as commands and notifications get it from the status pages.
+//! The one list of the cluster's problems, as commands and notifications get it.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,9 @@ pub struct ProblemList {
     /// The open problems that the rules do not find, although nothing shows their end. Only the leader's ledger reads them.
     #[serde(skip)]
     pub unproven_ids: BTreeSet<String>,
+    /// The open problems whose object or data was deleted instead of repaired.
+    #[serde(skip)]
+    pub deleted_ids: BTreeSet<String>,
 }
 
 /// One cause, with the objects that it affects.
@@ -45,7 +48,7 @@ pub struct ListedProblem {
     pub remedy: Remedy,
     /// The nodes whose reports contain the problem. It is empty if the problem follows from the objects of the API.
     pub reporting_nodes: Vec<String>,
-    /// True if the owner has muted the problem, so that it is not sent.
+    /// True if the owner has muted the problem at this or a worse severity, so that it is not sent.
     pub is_muted: bool,
     /// True if the problem is not observed now, but nothing shows yet that it has ended.
     pub is_unconfirmed: bool,
@@ -53,6 +56,12 @@ pub struct ListedProblem {
     pub is_expiring: bool,
     /// When the problem began, in seconds since 1970. It is known after the problem has lasted for two minutes.
     pub since: Option<i64>,
+    /// The ids of other objects with the same advice, which have no entries of their own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub merged_ids: Vec<String>,
+    /// True if no request has shown the fault of a site for some minutes.
+    #[serde(skip)]
+    pub is_stale: bool,
 }
 
 impl ListedProblem {
@@ -119,7 +128,7 @@ impl std::fmt::Display for HistoryEntryKind {
     }
 }
 
-/// The body of `POST /problems/mute`. The result has the ids of all muted problems.
+/// The body of `POST /problems/mute`. The result has all entries of `mutedProblems`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MuteRequest {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use resources::rules::failure_texts::SERVICE_ACCOUNT_MISSING;
 use serde_json::{Value, json};
 use store::{KvWrite, Precondition};
 
@@ -39,7 +40,7 @@ impl AdmissionPlugin for ServiceAccountAdmission {
             }
             None => {
                 return Err(request.attributes().forbidden(&format!(
-                    "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+                    "{SERVICE_ACCOUNT_MISSING} {namespace}/{name}: serviceaccount {name:?} not found"
                 )));
             }
         };

@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use resources::cel::{CelValue, CostBudget};
 use resources::encoding::zero_fields::apply_json_patch_with_zero_fields;
+use resources::rules::failure_texts::WEBHOOK_FAILED;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -240,7 +241,7 @@ impl<'v> WebhookInvocation<'v> {
             }
             Err(error) => {
                 let message = describe_error(&error);
-                Err(Status::internal_error(format!("failed calling webhook {name:?}: {message}")))
+                Err(Status::internal_error(format!("{WEBHOOK_FAILED} {name:?}: {message}")))
             }
         }
     }

@@ -1,8 +1,9 @@
 //! Rules about pods, quotas, volumes, addresses, Ingresses, charts, policies and webhooks that several components share.
 
 pub(crate) mod disruption;
+pub mod failure_texts;
 pub mod floating_addresses;
-pub(crate) mod image;
+pub mod image;
 pub mod ingress_classes;
 pub mod ingress_service;
 pub(crate) mod object_references;

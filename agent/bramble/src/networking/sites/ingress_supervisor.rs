@@ -19,7 +19,7 @@ use ingress::RunningIngressProxy;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Service;
 use network_policy::SitePorts;
-use problem_kinds::{FaultRegistry, ProblemKind, scale_problem_delay};
+use problem_kinds::{FaultRegistry, PageSighting, ProblemKind, scale_problem_delay};
 use prometheus_text::Counter;
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, is_ingress_service};
 use sys::Backoff;
@@ -58,6 +58,7 @@ pub struct IngressSupervisor {
     local_hosts: watch::Sender<Option<BTreeSet<String>>>,
     /// How often the process has ended or failed to start although it was needed.
     pub crashes: Arc<Counter>,
+    pub served_pages: watch::Sender<Vec<PageSighting>>,
 }
 
 impl IngressSupervisor {
@@ -85,6 +86,7 @@ impl IngressSupervisor {
             is_serving: watch::Sender::new(None),
             own_service: ObjectStore::default(),
             crashes: Arc::default(),
+            served_pages: watch::Sender::default(),
             local_hosts: watch::Sender::new(None),
             site_ports: watch::Sender::new(SitePorts { http, https, served: [http, https].into() }),
         }
@@ -128,12 +130,15 @@ impl IngressSupervisor {
         let reporter = registry.add_reporter(Duration::ZERO).judging(&kinds);
         loop {
             sleep(scale_problem_delay(FAULT_POLL_INTERVAL)).await;
-            if *self.is_serving.borrow() == Some(false) {
-                reporter.set([]);
-                continue;
-            }
-            match ingress::fetch_ingress_faults(&self.settings.control_socket).await {
-                Ok(faults) => reporter.set(faults),
+            let is_stopped = *self.is_serving.borrow() == Some(false);
+            let answer = match is_stopped {
+                true => Ok(Default::default()),
+                false => ingress::fetch_ingress_faults(&self.settings.control_socket).await,
+            };
+            self.served_pages
+                .send_replace(answer.as_ref().map(|(_, pages)| pages.clone()).unwrap_or_default());
+            match answer {
+                Ok((faults, _)) => reporter.set(faults),
                 // The last faults stay until a process answers.
                 Err(error) => tracing::debug!(%error, "cannot ask ingress process for faults"),
             }

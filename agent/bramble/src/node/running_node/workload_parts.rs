@@ -145,6 +145,7 @@ impl NodeStarter<'_> {
         let own_report = OwnMachineReport {
             monitor: metrics.machine.clone(),
             list_faults: Arc::new(move || reported_faults.list()),
+            served_pages: self.progress.ingress.served_pages.subscribe(),
             object_faults: self.spawner.faults.clone(),
         };
         let machine_reports = Arc::new(MachineReportCollector {

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use resources::rules::image::{PullFailure, PullFailureCause};
 use tokio::time::Instant;
 
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::reasons;
 
 pub(crate) const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 /// After this time an image is tried again, because its tag may have got a variant in the meantime.
@@ -48,7 +50,10 @@ impl MissingImageVariants {
                     .is_some_and(|time| now.saturating_duration_since(*time) < MISSING_VARIANT_LIFETIME)
             });
             image.map(|(_, image)| {
-                format!("node(s) had architecture {architecture}, for which image {image} has no variant")
+                format!(
+                    "{} {architecture}, for which image {image} has no variant",
+                    reasons::WRONG_ARCHITECTURE
+                )
             })
         };
         let excluded_nodes: BTreeMap<String, String> = snapshot
@@ -77,7 +82,8 @@ pub(crate) fn images_without_variant(pod: &Pod) -> impl Iterator<Item = &str> {
         let waiting = status.state.as_ref().and_then(|state| state.waiting.as_ref());
         waiting
             .and_then(|waiting| waiting.message.as_deref())
-            .is_some_and(resources::is_image_platform_missing)
+            .and_then(PullFailure::parse)
+            .is_some_and(|failure| failure.cause == PullFailureCause::WrongPlatform)
     };
     statuses.filter(has_missing_variant).filter_map(|status| {
         container_images(pod).find(|(name, _)| *name == status.name).map(|(_, image)| image)

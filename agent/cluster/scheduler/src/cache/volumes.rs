@@ -20,6 +20,7 @@ use resources::rules::storage::{
 };
 
 use crate::cache::objects::{NamespacedName, ObjectCache};
+use crate::reasons::{CLAIM, CLAIM_IN_USE, UNBOUND_CLAIMS};
 use crate::rules::pod_volumes::{PodVolumes, UnboundClaim, VolumePlan};
 
 /// The controllers record in this annotation why a deleted claim still exists.
@@ -30,19 +31,17 @@ pub const CLAIM_DELETION_POSTPONED: &str = "postponed";
 /// Why a pod has to wait for its volumes. The texts are upstream's.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PodVolumesError {
-    #[error("persistentvolumeclaim \"{0}\" not found")]
+    #[error("{CLAIM} \"{0}\" not found")]
     ClaimNotFound(String),
     #[error(transparent)]
     ClaimNotOwned(#[from] ClaimNotOwnedByPod),
-    #[error("persistentvolumeclaim \"{0}\" is being deleted")]
+    #[error("{CLAIM} \"{0}\" is being deleted")]
     ClaimBeingDeleted(String),
-    #[error(
-        "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
-    )]
+    #[error("{CLAIM_IN_USE}")]
     ClaimInUse,
     #[error("persistentvolume \"{0}\" not found")]
     VolumeNotFound(String),
-    #[error("pod has unbound immediate PersistentVolumeClaims")]
+    #[error("{UNBOUND_CLAIMS}")]
     UnboundImmediateClaims,
 }
 

@@ -6,6 +6,7 @@ use api_client::taints::{NO_SCHEDULE, UNSCHEDULABLE_TAINT, is_taint_tolerated, p
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::reasons;
 use crate::rules::inter_pod_rules::InterPodRules;
 use crate::rules::pod_resources::{HostPort, MilliResources, pod_host_ports, total_requests};
 
@@ -62,18 +63,18 @@ fn check_node_unschedulable(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Option<S
     let taint =
         Taint { key: UNSCHEDULABLE_TAINT.to_owned(), effect: NO_SCHEDULE.to_owned(), ..Taint::default() };
     let is_tolerated = is_taint_tolerated(&taint, pod_tolerations(pod_info.pod));
-    (node.unschedulable && !is_tolerated).then(|| "node(s) were unschedulable".to_owned())
+    (node.unschedulable && !is_tolerated).then(|| reasons::UNSCHEDULABLE.to_owned())
 }
 
 fn check_taints(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Option<String> {
     let taint = node.find_untolerated_taint(pod_info.pod)?;
     let value = taint.value.as_deref().unwrap_or_default();
-    Some(format!("node(s) had untolerated taint {{{}: {value}}}", taint.key))
+    Some(format!("{} {{{}: {value}}}", reasons::UNTOLERATED_TAINT, taint.key))
 }
 
 pub(crate) fn check_node_affinity(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Option<String> {
     let matches = node.matches_node_affinity(pod_info.pod);
-    (!matches).then(|| "node(s) didn't match Pod's node affinity/selector".to_owned())
+    (!matches).then(|| reasons::LABELS_NOT_MATCHED.to_owned())
 }
 
 pub(crate) fn check_host_ports(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Option<String> {
@@ -81,20 +82,20 @@ pub(crate) fn check_host_ports(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Optio
         .host_ports
         .iter()
         .any(|p| node.used_host_ports.iter().any(|used_port| used_port.conflicts_with(p)));
-    conflict.then(|| "node(s) didn't have free ports for the requested pod ports".to_owned())
+    conflict.then(|| reasons::PORTS_IN_USE.to_owned())
 }
 
 fn check_resources(pod_info: &PodInfo<'_>, node: &NodeInfo) -> Vec<String> {
     let mut reasons = Vec::new();
     let count = i128::try_from(node.pods.len()).unwrap_or(i128::MAX).saturating_add(1).saturating_mul(1000);
     if node.allocatable.get("pods").is_some_and(|max_pods| count > *max_pods) {
-        reasons.push("Too many pods".to_owned());
+        reasons.push(reasons::TOO_MANY_PODS.to_owned());
     }
     for (name, amount) in pod_info.requests.iter().filter(|(_, amount)| **amount > 0) {
         let free =
             node.allocatable.get(name).copied().unwrap_or(0) - node.requested.get(name).copied().unwrap_or(0);
         if *amount > free {
-            reasons.push(format!("Insufficient {name}"));
+            reasons.push(format!("{} {name}", reasons::INSUFFICIENT));
         }
     }
     reasons

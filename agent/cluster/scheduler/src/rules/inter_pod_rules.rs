@@ -7,12 +7,8 @@ use api_client::selector::label_selector_matches;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 
 use crate::cache::snapshot::{ClusterSnapshot, NamespaceLabels, NodeInfo};
+use crate::reasons;
 use crate::rules::topology_spread::{self, TopologySpread};
-
-const REASON_AFFINITY_NOT_MATCHED: &str = "node(s) didn't match pod affinity rules";
-const REASON_ANTI_AFFINITY_NOT_MATCHED: &str = "node(s) didn't match pod anti-affinity rules";
-const REASON_EXISTING_ANTI_AFFINITY_NOT_MATCHED: &str =
-    "node(s) didn't satisfy existing pods anti-affinity rules";
 
 /// Topology domains, such as zones, as key and value of the node label.
 type TopologyDomains = BTreeSet<(String, String)>;
@@ -61,16 +57,16 @@ impl<'a> InterPodRules<'a> {
             return Some(reason);
         }
         if self.affinity_domains.iter().any(violates_affinity) {
-            return Some(REASON_AFFINITY_NOT_MATCHED);
+            return Some(reasons::AFFINITY_NOT_MATCHED);
         }
         let is_in_any_domain = |domains: &TopologyDomains| {
             domains.iter().any(|(key, value)| node.labels.get(key) == Some(value))
         };
         if is_in_any_domain(&self.anti_affinity_domains) {
-            return Some(REASON_ANTI_AFFINITY_NOT_MATCHED);
+            return Some(reasons::ANTI_AFFINITY_NOT_MATCHED);
         }
         is_in_any_domain(&self.existing_anti_affinity_domains)
-            .then_some(REASON_EXISTING_ANTI_AFFINITY_NOT_MATCHED)
+            .then_some(reasons::EXISTING_ANTI_AFFINITY_NOT_MATCHED)
     }
 }
 

@@ -14,13 +14,9 @@ use resources::rules::storage::{is_locally_provisioned, requested_storage_bytes}
 use volume_rules::LocalVolume;
 
 use crate::cache::snapshot::NodeInfo;
+use crate::reasons;
 use crate::rules::quantity::quantity_to_milli;
 
-const REASON_NODE_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
-const REASON_VOLUME_MOVING: &str = "node(s) had to wait for a volume that is being moved";
-const REASON_BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
-const REASON_NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
-const REASON_PROVISIONING_FAILED: &str = "node(s) where the provisioner could not create a volume";
 /// The provisioner of storage classes whose volumes are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
@@ -88,7 +84,7 @@ impl PodVolumes {
             self.plan_for_node(node)
                 .err()
                 .or(driver_conflict)
-                .or(is_failed_node.then_some(REASON_PROVISIONING_FAILED))
+                .or(is_failed_node.then_some(reasons::PROVISIONING_FAILED))
         };
         nodes.iter().filter_map(|node| Some((node.name.clone(), reason(node)?.to_owned()))).collect()
     }
@@ -101,7 +97,7 @@ impl PodVolumes {
     /// Returns the changes that are necessary if the pod goes to this node, or the reason why it cannot.
     pub(crate) fn plan_for_node(&self, node: &NodeInfo) -> Result<VolumePlan, &'static str> {
         if !self.bound_volumes.iter().all(|volume| is_volume_reachable(volume, node)) {
-            return Err(REASON_NODE_CONFLICT);
+            return Err(reasons::NODE_CONFLICT);
         }
         if self
             .bound_volumes
@@ -109,13 +105,13 @@ impl PodVolumes {
             .filter_map(|volume| LocalVolume::parse(volume))
             .any(|volume| volume.is_stopped())
         {
-            return Err(REASON_VOLUME_MOVING);
+            return Err(reasons::VOLUME_MOVING);
         }
         let mut plan = VolumePlan::default();
         let mut used_volumes: BTreeSet<Option<&String>> = BTreeSet::new();
         for unbound_claim in &self.unbound_claims {
             if unbound_claim.selected_node.as_ref().is_some_and(|selected_node| *selected_node != node.name) {
-                return Err(REASON_BIND_CONFLICT);
+                return Err(reasons::BIND_CONFLICT);
             }
             let mut free_volumes =
                 unbound_claim.candidates.iter().filter(|v| !used_volumes.contains(&v.metadata.name.as_ref()));
@@ -138,10 +134,10 @@ impl UnboundClaim {
         let provisioner = self.class.provisioner.as_str();
         if provisioner.is_empty() || provisioner == NO_PROVISIONER || !is_topology_allowed(&self.class, node)
         {
-            return Err(REASON_BIND_CONFLICT);
+            return Err(reasons::BIND_CONFLICT);
         }
         if !self.has_enough_capacity(node) {
-            return Err(REASON_NOT_ENOUGH_SPACE);
+            return Err(reasons::NOT_ENOUGH_SPACE);
         }
         let name = self.claim.metadata.name.clone().unwrap_or_default();
         if self.is_node_in_claim || !is_locally_provisioned(Some(&self.class)) {

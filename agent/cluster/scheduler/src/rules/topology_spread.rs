@@ -13,14 +13,12 @@ use k8s_openapi::{
 use volume_rules::HOSTNAME_LABEL;
 
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::reasons;
 
 /// The topology keys and skews of kube-scheduler's default constraints.
 const DEFAULT_MAX_SKEWS: [(&str, i32); 2] = [(HOSTNAME_LABEL, 3), ("topology.kubernetes.io/zone", 5)];
 /// The controllers whose pods are spread even without a service.
 const SPREAD_OWNER_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
-const REASON_CONSTRAINTS_NOT_MATCHED: &str = "node(s) didn't match pod topology spread constraints";
-const REASON_TOPOLOGY_LABEL_MISSING: &str =
-    "node(s) didn't match pod topology spread constraints (missing required label)";
 
 /// A topology spread constraint with the number of matching pods in each domain.
 pub(crate) struct TopologySpread<'a> {
@@ -150,7 +148,7 @@ impl<'a> TopologySpread<'a> {
     /// Returns the reason why this constraint excludes a node.
     pub(crate) fn check_node(&self, node: &NodeInfo) -> Option<&'static str> {
         let Some(domain) = self.domain_of(node) else {
-            return Some(REASON_TOPOLOGY_LABEL_MISSING);
+            return Some(reasons::TOPOLOGY_LABEL_MISSING);
         };
         let domains = i32::try_from(self.matching_pods_by_domain.len()).unwrap_or(i32::MAX);
         let enough_domains = domains >= self.constraint.min_domains.unwrap_or(1);
@@ -158,7 +156,7 @@ impl<'a> TopologySpread<'a> {
             self.matching_pods_by_domain.values().min().copied().filter(|_| enough_domains).unwrap_or(0);
         let skew =
             self.matching_pods_by_domain.get(domain).copied().unwrap_or(0) + self.self_match - min_count;
-        (skew > self.constraint.max_skew).then_some(REASON_CONSTRAINTS_NOT_MATCHED)
+        (skew > self.constraint.max_skew).then_some(reasons::CONSTRAINTS_NOT_MATCHED)
     }
 
     fn domain_of<'n>(&self, node: &'n NodeInfo) -> Option<&'n String> {

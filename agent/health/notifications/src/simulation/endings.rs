@@ -60,7 +60,7 @@ fn problem_stays_without_its_old_remedy_until_the_application_works() {
 
 #[test]
 fn fault_stays_until_its_restarted_reporter_has_judged_it() {
-    let mut cluster = cluster_after("reported/Service/d/web/PortClosed");
+    let mut cluster = cluster_after("reported/Service/d/web/TargetPortClosed");
     for _ in 0..3 {
         cluster.boot(2);
         assert!(cluster.run(9).is_empty() && cluster.shown_list.problems.len() == 1);
@@ -68,16 +68,16 @@ fn fault_stays_until_its_restarted_reporter_has_judged_it() {
     cluster.evidence.is_unjudged = true;
     assert!(cluster.run(60).is_empty());
     cluster.evidence.is_unjudged = false;
-    assert_eq!(cluster.run(6), ["Bramble: resolved: PortClosed"]);
+    assert_eq!(cluster.run(6), ["Bramble: resolved: TargetPortClosed"]);
 }
 
 #[test]
 fn repaired_fault_does_not_return_with_a_new_leader() {
-    let mut cluster = cluster_after("reported/Service/d/web/PortClosed");
+    let mut cluster = cluster_after("reported/Service/d/web/TargetPortClosed");
     cluster.run(1);
     cluster.elect(Some(1));
     assert!(cluster.run(1).is_empty() && cluster.shown_list.problems.is_empty());
-    assert_eq!(cluster.run(6), ["Bramble: resolved: PortClosed"]);
+    assert_eq!(cluster.run(6), ["Bramble: resolved: TargetPortClosed"]);
 }
 
 #[test]
@@ -108,15 +108,34 @@ fn problem_is_not_resolved_by_a_worse_problem() {
 }
 
 #[test]
-fn problem_that_an_agent_without_a_ledger_has_sent_is_not_sent_again() {
+fn problem_is_not_sent_again_after_a_lost_write_of_the_ledger() {
     let mut cluster = SimulatedCluster::new();
-    let record =
-        r#"{"announced": {"app1": {"text": {"objects": "d/app1"}}}, "resolutions": {}, "waiting": []}"#;
-    cluster.record = serde_json::from_str(record).unwrap();
     cluster.set_problems([1]);
+    assert_eq!(cluster.run(5), ["Bramble: app1"]);
+    cluster.ledger_record = Default::default();
+    cluster.elect(Some(1));
     assert!(cluster.run(60).is_empty());
     cluster.set_problems([]);
-    assert_eq!(cluster.run(3), ["Bramble: resolved: d/app1"]);
+    assert_eq!(cluster.run(3), ["Bramble: resolved: app1"]);
+}
+
+#[test]
+fn loss_is_not_sent_as_a_repair() {
+    for id in ["Deployment/d/web/Fails", "Node/n/Fails"] {
+        let mut cluster = cluster_after(id);
+        cluster.evidence.deleted_names.insert("web".to_owned());
+        assert_eq!(cluster.run(60), ["Bramble: ended by a deletion: Fails"]);
+    }
+}
+
+#[test]
+fn outage_that_becomes_advice_is_not_sent_as_a_repair() {
+    let id = "Node/n/Lost";
+    let mut cluster = cluster_after(id);
+    cluster.list.problems = vec![ListedProblem { severity: ProblemSeverity::Advice, ..listed_problem(id) }];
+    assert_eq!(cluster.run(60), ["Bramble: no longer urgent: Lost"]);
+    cluster.list.problems.clear();
+    assert!(cluster.run(60).is_empty());
 }
 
 #[test]

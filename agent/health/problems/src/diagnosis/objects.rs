@@ -1,6 +1,7 @@
 //! Explains problems of workloads, claims, Services and Ingresses.
 
 use problem_kinds::{Remedy, RemedyCommand};
+use resources::rules::failure_texts::{SERVICE_ACCOUNT_MISSING, UNFINISHED_RESTORE, WEBHOOK_FAILED};
 use resources::rules::quota::{EXCEEDED_QUOTA_PREFIX, FAILED_QUOTA_PREFIX};
 
 use super::Diagnosis;
@@ -18,11 +19,11 @@ pub fn diagnose_failed_creation(workload: &ObjectKey, message: &str) -> Diagnosi
         "Read why the API refuses the pods",
         kubectl("get events --field-selector reason=FailedCreate"),
     );
-    let (cause, remedy) = if message.contains("bramble-unfinished-restore") {
+    let (cause, remedy) = if message.contains(UNFINISHED_RESTORE) {
         let text =
             "Its pods start within a minute after `kube-config auto-backup restore --namespace` has finished";
         ("The restore of its namespace has not finished.", Remedy::new().advise(text))
-    } else if message.contains("serviceaccount ") && message.contains("not found") {
+    } else if message.contains(SERVICE_ACCOUNT_MISSING) {
         let correction =
             workload.correction_step("Create the ServiceAccount, or correct `serviceAccountName`");
         ("Its ServiceAccount does not exist.", correction)
@@ -32,7 +33,7 @@ pub fn diagnose_failed_creation(workload: &ObjectKey, message: &str) -> Diagnosi
             "A ResourceQuota refuses them.",
             Remedy::new().inspect("See the quota", kubectl("describe quota")).followed_by(correction),
         )
-    } else if message.contains("failed calling webhook") {
+    } else if message.contains(WEBHOOK_FAILED) {
         (
             "The call of an admission webhook fails.",
             read_refusal.advise("Repair the application that serves the webhook"),

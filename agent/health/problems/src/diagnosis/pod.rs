@@ -6,6 +6,7 @@ mod scheduling;
 use api_client::pod::{assigned_node, pod_phase};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
 use problem_kinds::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
+use resources::rules::failure_texts as texts;
 use resources::rules::storage::MISSING_DIRECTORY_PREFIX;
 use resources::values::quantity::ResourceQuantity;
 
@@ -33,6 +34,7 @@ pub struct PodFailure {
 pub enum FailureStage {
     WaitsForClaim,
     WaitsForVolumeMove,
+    WaitsForNameServer,
     /// No log of a container tells more.
     #[default]
     NotRunning,
@@ -122,16 +124,20 @@ fn diagnose_failed_pod(pod: &Pod, status: &PodStatus) -> PodFailure {
     failure.with_detail(message)
 }
 
-/// The kubelet's messages are those of upstream.
 pub fn diagnose_eviction(message: &str) -> PodFailure {
     let contains_any = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
-    let failure = if contains_any(&["resource: ephemeral-storage", "resource: inodes", "DiskPressure"]) {
+    let lacks = |resource: &str| message.contains(&format!("{} {resource}", texts::EVICTED_FOR_RESOURCE));
+    let failure = if lacks("ephemeral-storage") || lacks("inodes") || message.contains("DiskPressure") {
         PodFailure::new("The node evicted the pod, because the node's disk was full.")
             .with_steps(Remedy::new().inspect("See the size of each volume", "kube-config volume ls"))
-    } else if contains_any(&["resource: memory", "MemoryPressure"]) {
+    } else if lacks("memory") || message.contains("MemoryPressure") {
         PodFailure::new("The node ran out of memory, and evicted the pod.")
             .with_correction("Set `resources.requests.memory` to what the program needs")
-    } else if contains_any(&["EmptyDir", "ephemeral"]) {
+    } else if contains_any(&[
+        texts::EMPTY_DIR_EXCEEDED,
+        texts::POD_STORAGE_EXCEEDED,
+        texts::CONTAINER_STORAGE_EXCEEDED,
+    ]) {
         PodFailure::new("The node evicted the pod, because the pod exceeded its own limit of disk space.")
             .with_correction(
                 "Let the program write less, or raise `sizeLimit` or `resources.limits.ephemeral-storage`",
@@ -151,7 +157,7 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
     let (name, message) = (&container.name, waiting.message.as_deref().unwrap_or_default());
     let failure = match waiting.reason.as_deref().unwrap_or_default() {
         "" | "ContainerCreating" | "PodInitializing" => return None,
-        "ErrImagePull" | "ImagePullBackOff" => diagnose_pull_failure(&container.image, message),
+        "ErrImagePull" | "ImagePullBackOff" => diagnose_pull_failure(message),
         "InvalidImageName" => {
             PodFailure::new("The name of the image is not valid.").with_correction("Correct `image:`")
         }
@@ -173,7 +179,7 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
             None => PodFailure::new(format!("The container {name} ends again and again."))
                 .with_correction(GENERAL_CORRECTION),
         },
-        _ if message.contains("has runAsNonRoot") || message.contains("breaks non-root policy") => {
+        _ if message.contains(texts::NON_ROOT_REQUIRED) || message.contains(texts::NON_ROOT_VIOLATED) => {
             PodFailure::new(format!(
                 "The container {name} has runAsNonRoot, but its user is root or has no number."
             ))
@@ -194,7 +200,7 @@ fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailu
     let is_name =
         |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c));
     let failure = ["ConfigMap", "Secret"].into_iter().find_map(|kind| {
-        let (name, fault, action) = if message.contains("couldn't find key ") {
+        let (name, fault, action) = if message.contains(texts::KEY_MISSING) {
             let (_, name) = message.rsplit_once(&format!(" in {kind} {namespace}/"))?;
             (name, "lacks a key that the pod uses", "Add the key to")
         } else {
@@ -212,6 +218,7 @@ fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailu
 /// An exit code is a fact and no cause: a server that a probe stops can end with 0, and a script with 127.
 pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStateTerminated) -> PodFailure {
     let (name, reason) = (&container.name, end.reason.as_deref().unwrap_or_default());
+    let message = end.message.as_deref().unwrap_or_default();
     let failure = match (reason, memory_limit(pod, name)) {
         ("StartError" | "ContainerCannotRun", Some(limit)) if is_below_minimum(limit) => {
             return PodFailure::new(format!(
@@ -220,10 +227,17 @@ pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStat
             .with_correction("Give `resources.limits.memory` the unit `Mi` or `Gi`");
         }
         // Only with these reasons is the message from the kubelet. Other messages can be the end of the log.
+        ("StartError", _) if message.contains(texts::WRONG_PROGRAM_FORMAT) => {
+            return PodFailure::new(format!(
+                "The program of the container {name} was built for another CPU, or is a script without `#!`."
+            ))
+            .with_correction("Use an image for the architecture of the node, or check `command`")
+            .with_detail(message);
+        }
         ("StartError" | "ContainerCannotRun", _) => {
             return PodFailure::new(format!("The program of the container {name} cannot be started."))
                 .with_correction("Check `command`, `image` and `volumeMounts`")
-                .with_detail(end.message.as_deref().unwrap_or_default());
+                .with_detail(message);
         }
         ("OOMKilled", Some(limit)) => PodFailure::new(format!(
             "The container {name} needed more memory than its limit of {limit} or the node allows."
@@ -268,13 +282,13 @@ pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Opt
             "The node lacks the data of a local volume of the pod.",
         )
         .with_steps(Remedy::new().inspect("See which command brings the data back", "kube-config volume ls")),
-        "FailedMount" if message.contains("bramble.io/awaited-data-") => PodFailure::new(
+        "FailedMount" if message.contains(texts::AWAITED_DATA_PREFIX) => PodFailure::new(
             "A directory of the pod had data before the cluster was restored, and is empty on its node.",
         )
         .with_steps(Remedy::new().advise(
             "Put the files back. The pod's events name the directory, and tell how to start without its data",
         )),
-        "FailedMount" if message.contains("hostPath type check failed") => {
+        "FailedMount" if message.contains(texts::HOST_PATH_MISMATCH) => {
             PodFailure::new("A hostPath of the pod is missing on its node, or has another type.")
                 .with_steps(Remedy::new().physical(
                     "If the path belongs to a disk, a share or a device, connect and mount it. Do not create an empty directory in place of your data",
@@ -282,7 +296,7 @@ pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Opt
                 ))
                 .with_correction("Check `hostPath` and `nodeSelector`")
         }
-        "FailedMount" if message.contains("NFS ") => {
+        "FailedMount" if message.contains(texts::NFS) => {
             PodFailure::new("An NFS volume of the pod cannot be mounted.")
                 .with_steps(Remedy::new().physical(
                     "Check that the NFS server runs, and exports the path to the nodes",

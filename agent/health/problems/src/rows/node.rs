@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use api_client::node::{SELF_TEST_FAILED_CONDITION, failed_self_test, is_node_ready, node_condition};
+use api_client::node::{
+    SELF_TEST_FAILED_CONDITION, failed_self_test, is_node_ready, is_node_rebooting, node_condition,
+};
 use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -58,6 +60,9 @@ pub struct NodeRow {
     pub ready_transition_time: ObjectTime,
     #[serde(skip)]
     pub is_cordoned: bool,
+    /// True if the owner has cordoned the node, and it has then gone silent without a reboot or an upgrade.
+    #[serde(skip)]
+    pub is_off_on_purpose: bool,
     #[serde(skip)]
     pub has_failed_self_test: bool,
     /// True from the drain for an upgrade until the node has reported the result.
@@ -89,6 +94,7 @@ impl NodeRow {
         match self.status.as_str() {
             "Ready" => StatusStyle::Healthy,
             _ if self.ready => StatusStyle::InProgress,
+            _ if self.is_off_on_purpose => StatusStyle::Inactive,
             _ => StatusStyle::Problem,
         }
     }
@@ -109,6 +115,7 @@ impl TableRow for NodeRow {
         let devices = status.capacity.iter().flatten().map(|(name, _)| name).filter(|name| is_device(name));
         let devices = devices.map(|name| (sanitize_name(name), allocatable(name).unwrap_or(0)));
         let is_upgrading = upgrade::is_node_upgrading(node);
+        let trouble = find_node_trouble(node);
         let ready_condition = node_condition(node, "Ready");
         Self {
             name: sanitize_optional_name(node.metadata.name.as_deref()),
@@ -127,7 +134,11 @@ impl TableRow for NodeRow {
             devices: devices.take(MAX_LIST_ITEMS).collect(),
             capacity: displayed_capacity(status.capacity.as_ref()),
             problem: diagnose_node(node, is_upgrading),
-            trouble: find_node_trouble(node),
+            trouble,
+            is_off_on_purpose: trouble == Some(NodeTrouble::Silent)
+                && unschedulable
+                && !is_upgrading
+                && !is_node_rebooting(node),
             ready_transition_time: ready_condition
                 .and_then(|ready| ready.last_transition_time.as_ref())
                 .into(),

@@ -61,6 +61,7 @@ impl TableRow for VolumeRow {
                 phase: "Bound".to_owned(),
                 volume_name: name,
                 size_bytes: storage_bytes(spec.and_then(|spec| spec.capacity.as_ref())).unsigned_abs(),
+                creation_timestamp: ObjectTime::default(),
             }),
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
@@ -83,6 +84,8 @@ pub struct ClaimRow {
     pub volume_name: String,
     /// The capacity of its volume, or else what it requests.
     pub size_bytes: u64,
+    #[serde(skip)]
+    pub(crate) creation_timestamp: ObjectTime,
 }
 
 impl TableRow for ClaimRow {
@@ -101,6 +104,7 @@ impl TableRow for ClaimRow {
             phase: sanitize_optional_name(phase.or(Some("Pending"))),
             volume_name: sanitize_optional_name(bound_volume_name(claim)),
             size_bytes: size_bytes.unsigned_abs(),
+            creation_timestamp: ObjectTime(claim.metadata.creation_timestamp.as_ref().map(|time| time.0)),
         }
     }
 }

@@ -35,7 +35,14 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
         add_failure(problems, job.key(), judge_single_job(job, sources), sources);
         if job.progress.state == JobState::Suspended && job.creation_timestamp.is_past_by(start_delay(), now)
         {
-            add_suspension(problems, job.key(), false, "The Job starts no pods, because it is suspended.");
+            // The Job can be the template of a restore, so no command starts it.
+            let step = "If it is a template for manual runs, mute this problem. Otherwise remove `suspend`";
+            let diagnosis = Diagnosis::new(
+                "The Job starts no pods, because it is suspended.",
+                job.key().correction_step(step),
+            )
+            .with_headline(format!("The Job {} is suspended", job.key()));
+            problems.add_harmless_problem(ProblemKind::Suspended, job.key(), diagnosis);
         }
     }
     for event in cache.events.rows().filter(|event| event.reason == FAILED_JOB_EXPIRED_REASON) {
@@ -54,14 +61,8 @@ pub(super) fn add_job_problems(problems: &mut ProblemCollector, sources: &Proble
             add_failure(problems, key, Some(Diagnosis { is_expiring: true, ..diagnosis }), sources);
         }
     }
-    for cron_job in cache.cron_jobs.rows() {
-        let key = cron_job.key();
-        if !cron_job.is_suspended {
-            add_failure(problems, key, judge_cron_job(cron_job, sources), sources);
-        } else if cron_job.next_run_time.is_past_by(start_delay(), now) {
-            let has_run = cron_job.last_schedule_time.0.is_some();
-            add_suspension(problems, key, has_run, "The CronJob has missed a run, because it is suspended.");
-        }
+    for cron_job in cache.cron_jobs.rows().filter(|cron_job| !cron_job.is_suspended) {
+        add_failure(problems, cron_job.key(), judge_cron_job(cron_job, sources), sources);
     }
     for job in cache.jobs.rows().filter(|job| job.progress.state == JobState::Running) {
         add_waiting_job(problems, job, sources);
@@ -90,21 +91,6 @@ fn add_waiting_job(problems: &mut ProblemCollector, job: &JobRow, sources: &Prob
     }
 }
 
-/// An object that has never run can be the template of a restore, so no command starts it.
-fn add_suspension(problems: &mut ProblemCollector, key: ObjectKey, has_run: bool, explanation: &str) {
-    let remedy = if has_run {
-        let command = key.kubectl_command("patch").arg("-p").arg(r#"{"spec":{"suspend":false}}"#);
-        Remedy::new().run("If the suspension is not intended, end it", command)
-    } else {
-        key.correction_step(
-            "If it is a template for manual runs, mute this problem. Otherwise remove `suspend`",
-        )
-    };
-    let diagnosis =
-        Diagnosis::new(explanation, remedy).with_headline(format!("The {} {key} is suspended", key.kind));
-    problems.add_harmless_problem(ProblemKind::Suspended, key, diagnosis);
-}
-
 /// The failure holds back no update, because the reboot for an update can itself interrupt a run.
 fn add_failure(
     problems: &mut ProblemCollector,
@@ -124,6 +110,9 @@ fn add_failure(
 fn judge_single_job(job: &JobRow, sources: &ProblemSources<'_>) -> Option<Diagnosis> {
     let key = job.key();
     let (diagnosis, outcome) = match job.progress.state {
+        JobState::Failed if has_later_success(job, sources.cache) => {
+            (diagnose_failed_job(job, sources).with_severity(ProblemSeverity::Advice), "has failed")
+        }
         JobState::Failed => (diagnose_failed_job(job, sources), "has failed"),
         JobState::Running => {
             let is_slow = job.creation_timestamp.is_past_by(MAX_RUN_TIME, sources.now);
@@ -139,6 +128,15 @@ fn judge_single_job(job: &JobRow, sources: &ProblemSources<'_>) -> Option<Diagno
             .with_later_steps(Remedy::new().advise(step))
             .with_headline(format!("The Job {key} {outcome}")),
     )
+}
+
+/// A Job cannot be changed, so owners repeat it under another name, and leave the failed Job.
+fn has_later_success(failed: &JobRow, cache: &ClusterCache) -> bool {
+    let mut jobs =
+        cache.jobs.rows().filter(|job| job.namespace == failed.namespace && job.cron_job_name.is_none());
+    jobs.any(|job| {
+        job.progress.state == JobState::Complete && job.creation_timestamp > failed.creation_timestamp
+    })
 }
 
 fn judge_cron_job(cron_job: &CronJobRow, sources: &ProblemSources<'_>) -> Option<Diagnosis> {

@@ -59,15 +59,16 @@ pub(super) fn add_leader_problem(problems: &mut ProblemCollector, sources: &Prob
 pub(super) fn add_majority_problem(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     let ProblemSources { cache, raft, now, .. } = *sources;
     let voters = raft.voters.iter().filter_map(|name| cache.nodes.get("", name));
-    let silent_voters: Vec<&str> = voters
-        .filter(|node| node.trouble == Some(NodeTrouble::Silent) && !is_planned_upgrade(node, now))
-        .map(|node| node.name.as_str())
-        .collect();
+    let silent_voters =
+        voters.filter(|node| node.trouble == Some(NodeTrouble::Silent) && !is_planned_upgrade(node, now));
+    let names = Vec::from_iter(silent_voters.clone().map(|node| node.name.as_str()));
     if raft.leader.is_some()
-        && let Some(diagnosis) = diagnose_voters(raft.voters.len(), &silent_voters)
+        && let Some(mut diagnosis) = diagnose_voters(raft.voters.len(), &names)
     {
-        let cluster = ObjectKey::default();
-        problems.add_blocking_problem(ProblemKind::NoSpareVoter, cluster, diagnosis);
+        if !names.is_empty() && silent_voters.clone().all(|node| node.is_off_on_purpose) {
+            diagnosis = diagnosis.with_severity(ProblemSeverity::Advice);
+        }
+        problems.add_blocking_problem(ProblemKind::NoSpareVoter, ObjectKey::default(), diagnosis);
     }
 }
 
@@ -88,8 +89,7 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector, sources: &Probl
             ProblemCause::PlannedUpgrade
         } else if let Some((reporter, fault)) = duplicate_address {
             super::reported::add_reported_problem(problems, reporter, fault)
-        } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, !pods.is_empty(), sources)
-        {
+        } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, &pods, sources) {
             add_node_problem(problems, &node.name, reason, diagnosis)
         } else {
             continue;
@@ -196,13 +196,13 @@ fn is_planned_upgrade(node: &NodeRow, now: Timestamp) -> bool {
 /// Returns the reason for the problem's id, and the diagnosis. A cordon is intended unless pods wait for the node.
 fn diagnose_node_with_volumes<'a>(
     node: &NodeRow,
-    has_waiting_pods: bool,
+    waiting_pods: &[&PodRow],
     sources: &ProblemSources<'a>,
 ) -> Option<(&'a str, Diagnosis)> {
     let ProblemSources { cache, machines, .. } = *sources;
     let Some((trouble, diagnosis)) = node.trouble.zip(node.problem.clone()) else {
         let is_awaited = |(claim, _): &(&ClaimRow, _)| cache.pods_waiting_for_claim(claim).next().is_some();
-        return has_waiting_pods.then(|| {
+        return (!waiting_pods.is_empty()).then(|| {
             let claims = local_claims(cache, &node.name).filter(is_awaited);
             let claims: Vec<_> =
                 claims.map(|(claim, _)| ObjectKey::claim(&claim.namespace, &claim.name)).collect();
@@ -219,6 +219,18 @@ fn diagnose_node_with_volumes<'a>(
                 let claims = stranded_claims(&node.name, sources);
                 let diagnosis = match machines.machine(&node.name) {
                     Some(_) => diagnose_answering_node(&node.name),
+                    // Applications that stop with the node raise the severity further.
+                    None if node.is_off_on_purpose => {
+                        let has_unscheduled_pods = waiting_pods.iter().any(|pod| pod.node_name.is_empty());
+                        let severity = if has_unscheduled_pods {
+                            ProblemSeverity::AtRisk
+                        } else {
+                            ProblemSeverity::Advice
+                        };
+                        diagnose_lost_node(&node.name, diagnosis, &claims)
+                            .with_headline(format!("{} is cordoned and off", node.name))
+                            .with_severity(severity)
+                    }
                     None => diagnose_lost_node(&node.name, diagnosis, &claims),
                 };
                 (ProblemKind::NodeLost.reason(), diagnosis)

@@ -114,23 +114,10 @@ fn severity_without_endpoints(service: &ServiceRow, cache: &ClusterCache) -> Pro
 }
 
 fn has_site(service: &ServiceRow, cache: &ClusterCache) -> bool {
-    list_sites(service, cache).next().is_some()
-}
-
-fn list_sites(service: &ServiceRow, cache: &ClusterCache) -> impl Iterator<Item = ObjectKey> {
-    let ingresses = cache.ingresses.rows().filter(|ingress| {
-        ingress.namespace == service.namespace
-            && ingress.backends.iter().any(|backend| backend.service_name == service.name)
-    });
-    let routes = cache.http_routes.rows().filter(|route| {
-        route
-            .backend_services
-            .iter()
-            .any(|(namespace, name)| *namespace == service.namespace && *name == service.name)
-    });
-    ingresses
-        .map(|ingress| ObjectKey::new("Ingress", &ingress.namespace, &ingress.name))
-        .chain(routes.map(|route| ObjectKey::new("HTTPRoute", &route.namespace, &route.name)))
+    let ingresses = cache.ingresses.rows().filter(|ingress| ingress.namespace == service.namespace);
+    let mut route_backends = cache.http_routes.rows().flat_map(|route| &route.backend_services);
+    ingresses.flat_map(|ingress| &ingress.backends).any(|backend| backend.service_name == service.name)
+        || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name)
 }
 
 /// A canary shares its Service on purpose, so the problem is only advice.
@@ -147,37 +134,6 @@ pub(super) fn add_shared_services(problems: &mut ProblemCollector, cache: &Clust
                 key.correction_step("If these are different applications, add a label to `selector`");
             let diagnosis = Diagnosis::new(explanation, remedy).with_severity(ProblemSeverity::Advice);
             problems.add_harmless_problem(ProblemKind::KeepsWarning, key, diagnosis);
-        }
-    }
-}
-
-/// An application that is stopped as a whole has no client left in its namespace.
-fn may_have_clients(service: &ServiceRow, cache: &ClusterCache) -> bool {
-    service.type_ != "ClusterIP"
-        || has_site(service, cache)
-        || cache
-            .replicated_workloads()
-            .any(|row| row.namespace == service.namespace && row.desired_replicas > 0)
-}
-
-pub(super) fn add_stopped_services(problems: &mut ProblemCollector, cache: &ClusterCache) {
-    for service in cache.services.rows().filter(|service| service.selector.is_some()) {
-        let workloads = || cache.workloads_of_service(service);
-        if let Some(row) = workloads().find(|row| row.kind != "DaemonSet")
-            && workloads().all(|row| row.desired_replicas == 0)
-            && !cache.has_ready_endpoints(service)
-            && may_have_clients(service, cache)
-        {
-            let remedy = row.key().correction_step("If the Service should work, raise `replicas`");
-            let explanation = format!(
-                "The {} is scaled to zero, so the Service {} does not answer.",
-                row.kind, service.name
-            );
-            problems.add_harmless_problem(
-                ProblemKind::Suspended,
-                row.key(),
-                Diagnosis::new(explanation, remedy),
-            );
         }
     }
 }

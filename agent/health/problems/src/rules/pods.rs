@@ -2,6 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use problem_kinds::{Remedy, RemedyCommand};
+use resources::rules::failure_texts::{HTTP_PROBE_STATUS, PROGRAM_MISSING, describe_probe_restart};
+use resources::rules::image::PullFailure;
 
 use super::delays::{
     error_delay, exhaustion_quiet_time, plausible_start_time, slow_start_delay, start_delay,
@@ -86,7 +88,7 @@ fn node_start_time(pod: &PodRow, cache: &ClusterCache) -> ObjectTime {
 /// Waiting does not help if a server answers its probe with a client error, or if the probe's program is missing.
 fn is_probe_refused(pod: &PodRow, events: &EventIndex<'_>) -> bool {
     let event = events.of_pod(pod).find(|event| event.reason == "Unhealthy");
-    let signs = ["HTTP probe failed with statuscode: 4", "executable file not found"];
+    let signs = [&format!("{HTTP_PROBE_STATUS} 4"), PROGRAM_MISSING];
     event.is_some_and(|event| signs.iter().any(|sign| event.message.contains(sign)))
 }
 
@@ -147,10 +149,9 @@ fn is_clearly_before(earlier: ObjectTime, later: ObjectTime) -> bool {
 
 /// While a failed pull is repeated, the status shows no error.
 fn find_failed_pull(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
-    events.of_pod(pod).take_while(|event| event.reason != "Pulled").find_map(|event| {
-        let (image, _) = event.message.strip_prefix("Failed to pull image \"")?.split_once('"')?;
-        Some(diagnose_pull_failure(image, &event.message).with_detail(&event.message))
-    })
+    let mut events = events.of_pod(pod).take_while(|event| event.reason != "Pulled");
+    let event = events.find(|event| PullFailure::parse(&event.message).is_some())?;
+    Some(diagnose_pull_failure(&event.message).with_detail(&event.message))
 }
 
 fn is_pulling_image(pod: &PodRow, events: &EventIndex<'_>) -> bool {
@@ -186,7 +187,7 @@ pub(super) fn diagnose_unready_pod(pod: &PodRow, cache: &ClusterCache, events: &
     diagnose_failure(pod, failure, cache)
 }
 
-fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
+pub(super) fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
     if let Some(failure) = &pod.health.failure {
         return Some(add_stop_evidence(failure, pod, events));
     }
@@ -222,8 +223,7 @@ fn add_stop_evidence(failure: &PodFailure, pod: &PodRow, events: &EventIndex<'_>
             let failure = PodFailure::new("The postStart hook of a container has failed.");
             return Some(failure.with_correction("Check `lifecycle.postStart`").with_detail(&event.message));
         }
-        let is_named =
-            |probe: &&str| event.message.starts_with(&format!("Container {container} failed {probe} probe"));
+        let is_named = |probe: &&str| event.message == describe_probe_restart(container, probe);
         let probe = ["liveness", "startup"].into_iter().find(is_named)?;
         let failure = PodFailure::new(format!(
             "The node stopped the container {container}, because its {probe} probe failed."

@@ -1,7 +1,9 @@
 //! Tells whether an object works again. A problem also leaves the list while a new pod starts, which proves nothing.
 
+use api_client::selector::contains_labels;
 use jiff::Timestamp;
 
+use super::delays::error_delay;
 use super::jobs::has_cron_job_succeeded;
 use super::pods::find_recent_crash;
 use crate::cluster_cache::{ClusterCache, RowCache};
@@ -11,8 +13,13 @@ use crate::rows::{JobState, PodRow, ReplicatedWorkload, RolloutState, TableRow};
 /// Whether the objects of the API show that an object works, or that its owner has stopped or deleted it. It is true for
 /// kinds that only the nodes can judge.
 pub fn is_proven_working(object: &ObjectKey, cache: &ClusterCache, now: Timestamp) -> bool {
+    // The node of a new pod needs some time to find the faults that the previous pod had.
+    let is_new = |pod: &PodRow| pod.health.transition_time.is_within(error_delay(), now);
     let is_stable = |pod: &PodRow| {
-        pod.is_ready && !cache.is_pod_down(pod) && find_recent_crash(pod, cache, now).is_none()
+        pod.is_ready
+            && !is_new(pod)
+            && !cache.is_pod_down(pod)
+            && find_recent_crash(pod, cache, now).is_none()
     };
     let are_pods_stable = || {
         let pods = cache
@@ -40,11 +47,35 @@ pub fn is_proven_working(object: &ObjectKey, cache: &ClusterCache, now: Timestam
             claim.phase == "Bound" || cache.pods_waiting_for_claim(claim).next().is_none()
         }),
         "Service" => is_deleted_or(&cache.services, object, |service| {
+            let is_selected = |pod: &&PodRow| {
+                pod.namespace == service.namespace
+                    && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
+            };
             service.selector.is_none()
-                || cache.has_ready_endpoints(service)
+                || (cache.has_ready_endpoints(service) && !cache.pods.rows().filter(is_selected).all(is_new))
                 || cache.workloads_of_service(service).any(|row| row.desired_replicas == 0)
         }),
         _ => are_pods_stable(),
+    }
+}
+
+/// It is false for kinds that nodes do not watch. `since` is a Unix time. A claim that was created later has other data.
+pub fn was_deleted(object: &ObjectKey, cache: &ClusterCache, since: i64) -> bool {
+    match object.kind.as_str() {
+        "Node" => is_deleted_or(&cache.nodes, object, |_| false),
+        "Pod" => is_deleted_or(&cache.pods, object, |_| false),
+        "Deployment" => is_deleted_or(&cache.deployments, object, |_| false),
+        "StatefulSet" => is_deleted_or(&cache.stateful_sets, object, |_| false),
+        "DaemonSet" => is_deleted_or(&cache.daemon_sets, object, |_| false),
+        "Job" => is_deleted_or(&cache.jobs, object, |_| false),
+        "CronJob" => is_deleted_or(&cache.cron_jobs, object, |_| false),
+        "Service" => is_deleted_or(&cache.services, object, |_| false),
+        "Ingress" => is_deleted_or(&cache.ingresses, object, |_| false),
+        "HTTPRoute" => is_deleted_or(&cache.http_routes, object, |_| false),
+        "PersistentVolumeClaim" => is_deleted_or(&cache.claims, object, |claim| {
+            claim.creation_timestamp.0.is_some_and(|time| time.as_second() > since)
+        }),
+        _ => false,
     }
 }
 

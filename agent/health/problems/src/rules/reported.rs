@@ -1,31 +1,42 @@
 //! Lists the faults of objects that the nodes have reported.
 
 use agent_socket::ProblemKey;
-use problem_kinds::{ObjectFault, ProblemKind, ProblemSeverity, UpdateImpact};
+use jiff::SignedDuration;
+use problem_kinds::{ObjectFault, PageSighting, ProblemKind, ProblemSeverity, UpdateImpact};
 
-use super::ProblemSources;
 use super::objects::diagnose_ingress;
+use super::pods::find_failure;
+use super::{ProblemSources, add_pod_with_workload};
 use crate::cluster_cache::ClusterCache;
 use crate::collector::{ProblemCause, ProblemCollector};
 use crate::diagnosis::Diagnosis;
+use crate::diagnosis::pod::FailureStage;
+use crate::machines::MachineCache;
 use crate::object_key::ObjectKey;
+
+/// The nodes read their clocks at different times, so a smaller difference does not tell which sighting is newer.
+const SIGHTING_MARGIN_SECONDS: u32 = 30;
+/// While a node is off on purpose, its volumes and copies may lag this long without a problem of their own.
+const MAX_INTENDED_ABSENCE: SignedDuration = SignedDuration::from_hours(24);
 
 /// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
 pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
     fault.kind == "Service" && !fault.is(ProblemKind::NoAddress) && !fault.is(ProblemKind::KeepsWarning)
 }
 
-/// A fault that several nodes report is listed once.
+/// A fault that several nodes report is listed once, with the text of the worst report.
 pub(super) fn add_reported_problems(
     problems: &mut ProblemCollector,
     sources: &ProblemSources<'_>,
     is_selected: fn(&ObjectFault) -> bool,
 ) {
-    let faults = sources.machines.object_faults();
-    for (node_name, fault) in
-        faults.filter(|(_, fault)| is_selected(fault) && !is_diagnosed(sources.cache, fault))
-    {
-        if is_symptom_of_lost_keys(sources, node_name, fault) {
+    let mut faults = Vec::from_iter(sources.machines.object_faults().filter(|(_, fault)| is_selected(fault)));
+    faults.sort_by_key(|(_, fault)| fault.severity());
+    for (node_name, fault) in faults {
+        if is_diagnosed(sources.cache, fault)
+            || is_symptom_of_lost_keys(sources, node_name, fault)
+            || is_served_elsewhere(sources.machines, node_name, fault)
+        {
             continue;
         }
         let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
@@ -40,7 +51,7 @@ pub(super) fn add_reported_problems(
                 && problems.is_problem_of_kind(*cause, "Service")
                 && !problems.is_advice(*cause)
         });
-        if let Some(cause) = backend_cause.or_else(|| find_node_cause(problems, sources.cache, fault)) {
+        if let Some(cause) = backend_cause.or_else(|| find_node_cause(problems, sources, fault)) {
             problems.add_named_object(cause, key);
             continue;
         }
@@ -54,6 +65,35 @@ pub(super) fn add_reported_problems(
             problems.merge_fault(cause, fault);
         }
     }
+}
+
+/// The pods that cannot look up their registry belong to the problem of the name servers. Advice takes no pods, because a
+/// cluster that has always been offline needs other images.
+pub(super) fn add_failed_name_servers(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
+    let is_cause = |fault: &ObjectFault| {
+        fault.is(ProblemKind::OutsideNamesFail) && fault.severity() != ProblemSeverity::Advice
+    };
+    for (node_name, fault) in sources.machines.object_faults().filter(|(_, fault)| is_cause(fault)) {
+        let cause = add_reported_problem(problems, node_name, fault);
+        for pod in sources.cache.pods.rows().filter(|pod| pod.node_name == node_name) {
+            if find_failure(pod, &sources.events)
+                .is_some_and(|failure| failure.stage == FailureStage::WaitsForNameServer)
+            {
+                add_pod_with_workload(problems, cause, sources, pod);
+            }
+        }
+    }
+}
+
+/// Whether another node has served a page of the fault since that page has last failed.
+fn is_served_elsewhere(machines: &MachineCache, node_name: &str, fault: &ObjectFault) -> bool {
+    fault.failed_pages.iter().any(|failure| {
+        let other_nodes = machines.machines().filter(|machine| machine.name != node_name);
+        other_nodes.flat_map(|machine| &machine.report.served_pages).any(|success| {
+            success.page == failure.page
+                && success.age_seconds.saturating_add(SIGHTING_MARGIN_SECONDS) < failure.age_seconds
+        })
+    })
 }
 
 /// A refused connection is repeated with another pod, so a Service that also selects a worker can work. If it does not,
@@ -96,8 +136,13 @@ pub(super) fn add_reported_problem(
     let diagnosis = Diagnosis::new(&fault.explanation, fault.remedy())
         .with_severity(fault.severity())
         .with_detail(&fault.detail);
-    let cause =
-        problems.add_problem_with_key(id, key, Diagnosis { is_expiring: fault.is_expiring, ..diagnosis });
+    let last_failure = fault.failed_pages.iter().map(|failure| failure.age_seconds).min();
+    let is_stale = last_failure > Some(PageSighting::RECENT_SECONDS);
+    let cause = problems.add_problem_with_key(
+        id,
+        key,
+        Diagnosis { is_expiring: fault.is_expiring, is_stale, ..diagnosis },
+    );
     let impact = match fault.update_impact {
         UpdateImpact::Unknown => UpdateImpact::BlocksIfNew,
         impact => impact,
@@ -125,21 +170,28 @@ fn is_diagnosed(cache: &ClusterCache, fault: &ObjectFault) -> bool {
 /// Returns the problem of a node that includes the fault. For example, a copy fails while one of its two nodes is down.
 fn find_node_cause(
     problems: &ProblemCollector,
-    cache: &ClusterCache,
+    sources: &ProblemSources<'_>,
     fault: &ObjectFault,
 ) -> Option<ProblemCause> {
+    let cache = sources.cache;
+    let cause_of_node = |name: &String| {
+        let node = cache.nodes.get("", name).filter(|node| node.is_off_on_purpose);
+        let is_forgotten =
+            node.is_some_and(|node| node.ready_transition_time.is_past_by(MAX_INTENDED_ABSENCE, sources.now));
+        problems.cause_of(&ObjectKey::node(name)).filter(|_| !is_forgotten)
+    };
     if fault.is(ProblemKind::DiskFillsUp) {
         return problems.find_problem(ProblemKind::DiskFull, &ObjectKey::node(&fault.name));
     }
     if fault.is(ProblemKind::CopyHasNoNode)
         && let Some(node) = cache.nodes.rows().find(|node| !node.ready)
     {
-        return problems.cause_of(&ObjectKey::node(&node.name));
+        return cause_of_node(&node.name);
     }
     if fault.kind != "PersistentVolumeClaim" || fault.is(ProblemKind::InvalidCopySettings) {
         return None;
     }
     let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;
     let nodes = [&volume.node_name, &volume.copy_node_name].into_iter();
-    nodes.filter(|name| cache.is_node_down(name)).find_map(|name| problems.cause_of(&ObjectKey::node(name)))
+    nodes.filter(|name| cache.is_node_down(name)).find_map(cause_of_node)
 }

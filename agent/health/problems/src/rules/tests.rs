@@ -1,4 +1,5 @@
 mod outcomes;
+mod quiet;
 mod volumes;
 
 use api_client::watch::ObjectEvent;

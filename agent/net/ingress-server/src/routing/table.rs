@@ -74,6 +74,8 @@ impl HandshakeRules {
 pub struct Route {
     /// The kind in lower case and the name of the object, such as `ingress shop/web`.
     pub owner: String,
+    /// The kind of the object as in the API, such as `Ingress`. It is empty for a route without an object.
+    pub kind: &'static str,
     pub matcher: RequestMatcher,
     /// Whether `*.example.com` includes `a.b.example.com`. It does in the Gateway API, but not for Ingresses.
     pub covers_nested_subdomains: bool,

@@ -446,6 +446,7 @@ impl IngressTranslation<'_, '_> {
         self.route_count += 1;
         Route {
             owner: format!("ingress {}", self.name),
+            kind: "Ingress",
             matcher,
             covers_nested_subdomains: false,
             excluded_hosts: Vec::new(),

@@ -157,7 +157,12 @@ fn find_fault(target: &LocalTarget, refused_ports: &[&TargetPort]) -> Option<Obj
         .inspect("See whether the application has started, and where it listens", logs_command(target))
         .correct_object(correction, "Service", namespace, name)
         .advise("If the port is right and no proxy in the pod protects the application, let the application listen on all addresses instead of 127.0.0.1");
-    let detail = format!("the pod {} declares the TCP ports {:?}", target.pod, target.declared_ports);
+    let ports = Vec::from_iter(target.declared_ports.iter().map(u16::to_string)).join(", ");
+    let detail = format!(
+        "the pod {} declares these TCP ports: {}",
+        target.pod,
+        if ports.is_empty() { "none" } else { &ports }
+    );
     Some(fault.with_explanation(explanation).with_remedy(remedy).with_detail(detail))
 }
 

@@ -51,7 +51,7 @@ impl HttpAnswer<'_> {
             } else if is_late {
                 return Err(new_failure(
                     CertificateFailureCause::AnswerNotServed,
-                    &format!("the answer is missing at {nodes:?}"),
+                    &describe_missing_answer(&nodes),
                 ));
             }
         }
@@ -66,4 +66,9 @@ impl HttpAnswer<'_> {
         let response = fetch_http_response(stream, request, limits).await.ok()?;
         Some(response.status().is_success() && response.body() == self.key_authorization.as_bytes())
     }
+}
+
+pub(super) fn describe_missing_answer(nodes: &[SocketAddr]) -> String {
+    let addresses: Vec<String> = nodes.iter().map(SocketAddr::to_string).collect();
+    format!("the answer is missing at {}", addresses.join(", "))
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::causes::{AcmeRequestKind, classify_validation_error};
 use super::connection::{CaConnection, parse_certificate_id, retry_rejected_nonces};
 use super::dns_records::{create_dns_solver, publish_dns_record, remove_dns_record};
-use super::http_answers::HttpAnswer;
+use super::http_answers::{HttpAnswer, describe_missing_answer};
 use super::record::AcmeRecordStore;
 use super::state::{AcmeProgress, read_clock};
 use crate::chain::ChainWithKey;
@@ -175,7 +175,7 @@ impl OrderAttempt<'_, '_, '_> {
         self.validate(order, index, challenge).await.map_err(|failure| match failure.cause {
             Cause::NamePointsElsewhere if !wrong_nodes.is_empty() => new_failure(
                 Cause::AnswerNotServed,
-                &format!("the answer is missing at {wrong_nodes:?}; {}", failure.detail),
+                &format!("{}; {}", describe_missing_answer(&wrong_nodes), failure.detail),
             ),
             _ => failure,
         })
@@ -305,7 +305,7 @@ async fn fetch_authorization(
         }
         (status, None) => HostAuthorization::Failed(new_failure(
             Cause::OrderFailed,
-            &format!("the authorization is {status:?}"),
+            &format!("the authorization is {status:?}").to_lowercase(),
         )),
     };
     Ok((host, authorization))

@@ -29,7 +29,7 @@ enum RegistrationError {
     UnsupportedType(String),
     #[error("{0:?} is not a valid name of a CSI driver")]
     InvalidName(String),
-    #[error("the driver supports the versions {0:?} of CSI, but not version 1")]
+    #[error("the driver supports the versions {} of CSI, but not version 1", .0.join(", "))]
     UnsupportedVersions(Vec<String>),
     #[error(transparent)]
     Driver(#[from] CsiError),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, Pod, Service};
+use resources::rules::failure_texts::KEY_MISSING;
 use runtime::Image;
 
 use crate::container::env_file::{EnvFileError, read_file_key};
@@ -118,7 +119,7 @@ pub enum EnvironmentError {
     File { volume: String, path: String, source: EnvFileError },
     #[error("valueFrom has no supported source")]
     UnsupportedSource,
-    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    #[error("{KEY_MISSING} {key} in {kind} {namespace}/{name}")]
     KeyNotFound { kind: &'static str, namespace: String, name: String, key: String },
     #[error("missing value for {0}")]
     MissingValue(String),

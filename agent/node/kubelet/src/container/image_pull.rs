@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use resources::rules::image::{PullFailure, PullFailureCause};
 use runtime::{Image, RegistryAuth, RuntimeError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -135,8 +136,15 @@ impl<'a> ImageRequest<'a> {
             [RuntimeError::InvalidReference { .. }] => "InvalidImageName",
             _ => "ErrImagePull",
         };
-        let errors: Vec<String> = errors.iter().map(RuntimeError::to_string).collect();
-        let message = format!("Failed to pull image {reference:?}: {}", errors.join("; "));
+        let cause = match errors.last() {
+            Some(RuntimeError::ImageNotFound { .. }) => PullFailureCause::NotFound,
+            Some(RuntimeError::WrongArchitecture { .. }) => PullFailureCause::WrongPlatform,
+            Some(RuntimeError::PullRefused { .. }) => PullFailureCause::Refused,
+            Some(RuntimeError::RegistryUnreachable { .. }) => PullFailureCause::Unreachable,
+            _ => PullFailureCause::Other,
+        };
+        let detail = Vec::from_iter(errors.iter().map(RuntimeError::to_string)).join("; ");
+        let message = PullFailure { image: reference, cause, detail: &detail }.to_string();
         self.record_event(true, "Failed", message.clone());
         Err(self.new_start_failure(reason, message))
     }
@@ -267,23 +275,5 @@ impl<'a> ImageRequest<'a> {
             },
         );
         ContainerStartError::ImageUnavailable { image: self.reference.to_owned(), reason, message }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn scheduler_recognizes_pull_error_for_missing_architecture() {
-        let error = RuntimeError::WrongArchitecture {
-            reference: "docker.io/library/x:1".into(),
-            wanted: "linux/arm64/v8".into(),
-            offered: "linux/amd64".into(),
-        };
-        let message = format!("Failed to pull image \"x:1\": {error}");
-        assert!(resources::is_image_platform_missing(&message), "{message}");
-        let error = RuntimeError::ImageNotFound { reference: "x:1".into() };
-        assert!(!resources::is_image_platform_missing(&error.to_string()));
     }
 }

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
     TCPSocketAction,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use resources::rules::failure_texts::HTTP_PROBE_STATUS;
 use runtime::{ExecSpec, RuntimeError};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
@@ -121,7 +122,7 @@ pub enum ProbeError {
     Http(#[from] hyper::Error),
     #[error("TLS handshake failed")]
     TlsHandshake(#[source] io::Error),
-    #[error("HTTP probe failed with statuscode: {0}")]
+    #[error("{HTTP_PROBE_STATUS} {0}")]
     HttpStatus(u16),
     #[error("{0:?} is not a valid HTTP or HTTPS URL")]
     InvalidUrl(String),

@@ -10,6 +10,7 @@ use devices::DeviceAllocation;
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SecurityContext, Volume, VolumeDevice, VolumeMount,
 };
+use resources::rules::failure_texts::{NON_ROOT_REQUIRED, NON_ROOT_VIOLATED};
 use runtime::{ContainerDevice, ContainerSpec, DeviceAccess, Image, Mount, MountPropagation, PodSandbox};
 
 use crate::container::env::{self, EnvironmentError};
@@ -84,13 +85,11 @@ pub enum ContainerSpecError {
     NoPodSpec,
     #[error("no command specified")]
     NoCommand,
-    #[error("container's runAsUser breaks non-root policy")]
+    #[error("{NON_ROOT_VIOLATED}")]
     RunsAsRoot,
-    #[error("container has runAsNonRoot and image will run as root")]
+    #[error("{NON_ROOT_REQUIRED} and image will run as root")]
     ImageRunsAsRoot,
-    #[error(
-        "container has runAsNonRoot and image has non-numeric user ({0}), cannot verify user is non-root"
-    )]
+    #[error("{NON_ROOT_REQUIRED} and image has non-numeric user ({0}), cannot verify user is non-root")]
     NonNumericUser(String),
     #[error("volume {0:?} is not in the pod's spec")]
     UnknownVolume(String),

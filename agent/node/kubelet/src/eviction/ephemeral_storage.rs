@@ -12,6 +12,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube_core::ResourceExt;
+use resources::rules::failure_texts::{CONTAINER_STORAGE_EXCEEDED, EMPTY_DIR_EXCEEDED, POD_STORAGE_EXCEEDED};
 use resources::values::quantity::ResourceQuantity;
 use sys::measure_disk_usage;
 use tokio::time::Instant;
@@ -214,7 +215,7 @@ fn storage_limits(spec: &PodSpec, usage: &PodStorageUsage) -> Vec<StorageLimit> 
             size_limit.and_then(|size_limit| Some((size_limit, to_bytes(size_limit)?)))
         {
             let used = usage.empty_dirs.get(name).copied().unwrap_or(0);
-            let message = format!("Usage of EmptyDir volume {name:?} exceeds the limit {:?}. ", size_limit.0);
+            let message = format!("{EMPTY_DIR_EXCEEDED} {name:?} exceeds the limit {:?}. ", size_limit.0);
             limits.push(StorageLimit { signal: EMPTY_DIR_SIGNAL, used, limit, message });
         }
     }
@@ -230,8 +231,7 @@ fn storage_limits(spec: &PodSpec, usage: &PodStorageUsage) -> Vec<StorageLimit> 
         };
         let limit = sum_container_limits(spec, limit_or_zero).unwrap_or(0);
         let text = format_like(container_limits[0].1, limit);
-        let message =
-            format!("Pod ephemeral local storage usage exceeds the total limit of containers {text}. ");
+        let message = format!("{POD_STORAGE_EXCEEDED} of containers {text}. ");
         limits.push(StorageLimit {
             signal: POD_SIGNAL,
             used: usage.total(),
@@ -241,8 +241,7 @@ fn storage_limits(spec: &PodSpec, usage: &PodStorageUsage) -> Vec<StorageLimit> 
     }
     for (Container { name, .. }, quantity) in container_limits {
         let used = usage.containers.get(name).copied().unwrap_or(0);
-        let message =
-            format!("Container {name} exceeded its local ephemeral storage limit {:?}. ", quantity.0);
+        let message = format!("Container {name} {CONTAINER_STORAGE_EXCEEDED} {:?}. ", quantity.0);
         limits.push(StorageLimit {
             signal: CONTAINER_SIGNAL,
             used,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use resources::rules::failure_texts::EVICTED_FOR_RESOURCE;
 use resources::values::quantity::ResourceQuantity;
 
 use super::pressure_tracker::ExceededThreshold;
@@ -33,7 +34,7 @@ pub(crate) fn describe_eviction(
     let threshold = format_amount(exceeded.threshold.minimum_available.of_capacity(exceeded.value.capacity));
     let available = format_amount(exceeded.value.available);
     let mut message = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: {available}. "
+        "{EVICTED_FOR_RESOURCE} {resource}. Threshold quantity: {threshold}, available: {available}. "
     );
     let (mut names, mut usages) = (Vec::new(), Vec::new());
     for ContainerUsage { name, used, requested } in containers {

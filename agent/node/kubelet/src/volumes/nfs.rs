@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::NFSVolumeSource;
+use resources::rules::failure_texts::NFS;
 use resources::rules::storage::NFS_VERSIONS;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
@@ -36,11 +37,11 @@ const USERSPACE_OPTIONS: [&str; 18] = [
 
 #[derive(Debug, thiserror::Error)]
 pub enum NfsError {
-    #[error("look up NFS server {server}")]
+    #[error("look up {NFS} server {server}")]
     Lookup { server: String, source: io::Error },
-    #[error("connect to NFS server {server} ({address})")]
+    #[error("connect to {NFS} server {server} ({address})")]
     Connect { server: String, address: SocketAddr, source: io::Error },
-    #[error("mount {device} (NFS version {version})")]
+    #[error("mount {device} ({NFS} version {version})")]
     Mount {
         /// `server:/path`
         device: String,

@@ -328,10 +328,8 @@ enum ShimError {
     /// The shim has reported why the container cannot start.
     #[error("{0}")]
     StartFailed(String),
-    #[error("unexpected first message from the shim: {0:?}")]
-    UnexpectedMessage(HelperReport),
-    #[error("unexpected answer from the shim: {0:?}")]
-    UnexpectedResponse(HelperReport),
+    #[error("the shim sent its messages in the wrong order")]
+    UnexpectedMessage,
     #[error("the container did not start within {timeout:?}", timeout = START_TIMEOUT)]
     Timeout,
     #[error(transparent)]
@@ -366,7 +364,7 @@ async fn start_through_shim(control: &ControlSocket, entry: &ContainerEntry) -> 
     match next_report().await?.0 {
         HelperReport::Ready => {}
         HelperReport::Failed(reason) => return Err(ShimError::StartFailed(reason)),
-        other => return Err(ShimError::UnexpectedMessage(other)),
+        _ => return Err(ShimError::UnexpectedMessage),
     }
     control.send(&StartRequest, &[]).await.map_err(ShimError::Write)?;
     match next_report().await?.0 {
@@ -380,7 +378,7 @@ async fn start_through_shim(control: &ControlSocket, entry: &ContainerEntry) -> 
             Ok(())
         }
         HelperReport::Failed(reason) => Err(ShimError::StartFailed(reason)),
-        other => Err(ShimError::UnexpectedResponse(other)),
+        _ => Err(ShimError::UnexpectedMessage),
     }
 }
 

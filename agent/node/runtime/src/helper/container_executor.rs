@@ -14,6 +14,7 @@ use libcontainer::syscall::syscall::create_syscall;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 use nix::errno::Errno;
 use nix::unistd::{Gid, Uid};
+use resources::rules::failure_texts::{PROGRAM_MISSING, WRONG_PROGRAM_FORMAT};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::container::spec::runtime_spec::DEFAULT_PATH;
@@ -173,9 +174,11 @@ fn exec_error_message(program: &str, errno: Errno) -> String {
         Errno::ENOENT if program.contains('/') => {
             format!("exec: {program:?}: no such file or directory (or its interpreter is missing)")
         }
-        Errno::ENOENT => format!("exec: {program:?}: executable file not found in $PATH"),
+        Errno::ENOENT => format!("exec: {program:?}: {PROGRAM_MISSING} in $PATH"),
         Errno::EACCES => format!("exec: {program:?}: permission denied"),
-        Errno::ENOEXEC => format!("exec: {program:?}: exec format error (built for another architecture?)"),
+        Errno::ENOEXEC => {
+            format!("exec: {program:?}: {WRONG_PROGRAM_FORMAT} (built for another architecture?)")
+        }
         other => format!("exec: {program:?}: {}", other.desc()),
     }
 }

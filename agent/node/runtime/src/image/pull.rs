@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use oci_spec::distribution::Reference;
+use resources::rules::failure_texts::SOURCE_LACKS_IMAGE;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
@@ -87,7 +88,7 @@ pub(crate) async fn pull_image(
         is_refused |= can_refuse && error.is_refusal();
         has_failed |= can_refuse && matches!(error, RuntimeError::PullFailed { .. });
         match error {
-            RuntimeError::ImageNotFound { .. } => failures.push(format!("{host}: not found")),
+            RuntimeError::ImageNotFound { .. } => failures.push(format!("{host}{SOURCE_LACKS_IMAGE}")),
             RuntimeError::PullFailed { why, .. }
             | RuntimeError::PullRefused { why, .. }
             | RuntimeError::RegistryUnreachable { why, .. } => {

@@ -75,7 +75,7 @@ fn print_muted_ids(ids: &[String], json: bool) -> Result<()> {
         println!("No problem is muted");
     } else {
         println!(
-            "These problems are not sent until you type `kube-config unmute ID`, even if they get worse:"
+            "These problems are not sent until you type `kube-config unmute ID`, or until they get worse:"
         );
         ids.iter().for_each(|id| println!("  {}", id.escape_debug()));
     }

@@ -4,94 +4,122 @@ use api_client::pod::pod_condition;
 use k8s_openapi::api::core::v1::Pod;
 use problem_kinds::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use resources::rules::storage::pod_claim_names;
+use scheduler::reasons;
 
 use super::{FailureStage, GENERAL_CORRECTION, PodFailure};
 use crate::text::sanitize_name;
 
 /// A reason for which the scheduler rejects a node.
 struct NodeRejection {
-    /// Parts of the scheduler's message, which has upstream's wording.
-    texts: &'static [&'static str],
+    reasons: &'static [&'static str],
+    /// The start of the resource or taint that follows the reason.
+    subject: &'static str,
     /// Continues "Each node".
     predicate: &'static str,
     correction: &'static str,
 }
 
-const DEVICE_SHORTAGE: &str = "Insufficient bramble.io/";
-const WRONG_ARCHITECTURE: &str = "had architecture";
-const WRONG_LABELS: &str = "node affinity/selector";
-const VOLUME_CONFLICT: &str = "PersistentVolume's node affinity";
+impl NodeRejection {
+    fn is_named_by(&self, text: &str) -> bool {
+        let mut rests = self
+            .reasons
+            .iter()
+            .filter_map(|reason| Some(text.split_once(reason)?.1.trim_matches([' ', '.'])));
+        rests.any(|rest| rest.is_empty() || rest.starts_with(self.subject))
+    }
+}
+
+const DEVICE_PREFIX: &str = "bramble.io/";
 
 /// The first reason that applies provides the correction. A selector or a volume excludes most nodes on purpose, so these
 /// reasons come last.
 const NODE_REJECTIONS: &[NodeRejection] = &[
     NodeRejection {
-        texts: &["Insufficient memory"],
+        reasons: &[reasons::INSUFFICIENT],
+        subject: "memory",
         predicate: "does not have as much free memory as the pod requests",
         correction: "Bring back a missing node, or stop other pods. If the program needs less, lower `resources.requests.memory`",
     },
     NodeRejection {
-        texts: &["Insufficient cpu"],
+        reasons: &[reasons::INSUFFICIENT],
+        subject: "cpu",
         predicate: "does not have as much free CPU as the pod requests",
         correction: "Lower `resources.requests.cpu`",
     },
     NodeRejection {
-        texts: &[DEVICE_SHORTAGE],
+        reasons: &[reasons::INSUFFICIENT],
+        subject: DEVICE_PREFIX,
         predicate: "lacks a free device of the kind that the pod requests",
         correction: "Check the name of the device. If the previous pod holds the device, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`",
     },
     NodeRejection {
-        texts: &["Insufficient "],
+        reasons: &[reasons::INSUFFICIENT],
+        subject: "",
         predicate: "lacks a resource that the pod requests",
         correction: "Check `resources`",
     },
     NodeRejection {
-        texts: &["Too many pods"],
+        reasons: &[reasons::TOO_MANY_PODS],
+        subject: "",
         predicate: "has its maximum number of pods",
         correction: "Check the number of replicas",
     },
     NodeRejection {
-        texts: &["enough free storage"],
+        reasons: &[reasons::NOT_ENOUGH_SPACE],
+        subject: "",
         predicate: "lacks the disk space that the pod's claim requests",
         correction: "Free disk space, or use a smaller claim",
     },
     NodeRejection {
-        texts: &["free ports"],
+        reasons: &[reasons::PORTS_IN_USE],
+        subject: "",
         predicate: "has another pod on the same host port",
         correction: "If the previous pod holds the port, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`. Otherwise change `hostPort` or `replicas`",
     },
     NodeRejection {
-        texts: &["ReadWriteOncePod"],
+        reasons: &[reasons::CLAIM_IN_USE],
+        subject: "",
         predicate: "is excluded because another pod uses the ReadWriteOncePod claim",
         correction: "Use one replica, set `strategy.type: Recreate` and remove `strategy.rollingUpdate`",
     },
     NodeRejection {
-        texts: &[WRONG_ARCHITECTURE],
+        reasons: &[reasons::WRONG_ARCHITECTURE],
+        subject: "",
         predicate: "has a CPU for which the image does not exist",
         correction: "Use an image for the architecture of the nodes",
     },
     NodeRejection {
-        texts: &["pod affinity", "anti-affinity", "topology spread"],
+        reasons: &[
+            reasons::AFFINITY_NOT_MATCHED,
+            reasons::ANTI_AFFINITY_NOT_MATCHED,
+            reasons::EXISTING_ANTI_AFFINITY_NOT_MATCHED,
+            reasons::CONSTRAINTS_NOT_MATCHED,
+        ],
+        subject: "",
         predicate: "is excluded by the rules about the pod's neighbours",
         correction: "Relax `affinity` or `topologySpreadConstraints`",
     },
     NodeRejection {
-        texts: &["taint {node.kubernetes.io/", "were unschedulable"],
+        reasons: &[reasons::UNTOLERATED_TAINT, reasons::UNSCHEDULABLE],
+        subject: "{node.kubernetes.io/",
         predicate: "accepts no new pods",
         correction: GENERAL_CORRECTION,
     },
     NodeRejection {
-        texts: &["taint"],
+        reasons: &[reasons::UNTOLERATED_TAINT],
+        subject: "",
         predicate: "has a taint that the pod does not tolerate",
         correction: "If the pod belongs on that node, remove the taint, or add a toleration",
     },
     NodeRejection {
-        texts: &[WRONG_LABELS],
+        reasons: &[reasons::LABELS_NOT_MATCHED],
+        subject: "",
         predicate: "lacks the labels that the pod requires",
         correction: "The files of a `hostPath` do not move with the pod. Label the node that the pod needs, or correct `nodeSelector` and `affinity`",
     },
     NodeRejection {
-        texts: &[VOLUME_CONFLICT],
+        reasons: &[reasons::NODE_CONFLICT],
+        subject: "",
         predicate: "lacks a local volume of the pod",
         correction: "Bring the pod's volumes to one node, or correct `volumes`",
     },
@@ -104,15 +132,14 @@ pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
     let failure = if condition.reason.as_deref() == Some("SchedulingGated") {
         PodFailure::new("The pod waits for another program to remove its scheduling gates.")
             .with_correction("Start that program, or remove `schedulingGates`")
-    } else if contains_any(&["persistentvolumeclaim \""]) {
+    } else if message.contains(&format!("{} \"", reasons::CLAIM)) {
         PodFailure::new("The pod uses a PersistentVolumeClaim that does not exist, is being deleted or has lost its volume.")
             .with_steps(Remedy::new().inspect("See the claims, and the data of deleted claims", "kube-config volume ls"))
             .with_correction("If the claim had data, recover that data, because a new claim starts empty. Otherwise create the claim, or correct `claimName`")
-    } else if contains_any(&["unbound immediate", "persistent volumes to bind", "could not create a volume"])
-    {
+    } else if contains_any(&[reasons::UNBOUND_CLAIMS, reasons::BIND_CONFLICT, reasons::PROVISIONING_FAILED]) {
         PodFailure::new("The pod's PersistentVolumeClaim has no volume.")
             .with_stage(FailureStage::WaitsForClaim)
-    } else if contains_any(&["volume that is being moved"]) {
+    } else if message.contains(reasons::VOLUME_MOVING) {
         PodFailure::new("The pod waits for a volume that is being moved.")
             .with_steps(Remedy::new().inspect("See the state of the move", "kube-config volume ls"))
             .with_stage(FailureStage::WaitsForVolumeMove)
@@ -124,14 +151,12 @@ pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
 
 /// Nodes are rejected for different reasons, so one reason alone would be wrong for the other nodes.
 fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
-    let reasons = message.split("preemption:").next().unwrap_or_default().split(", ");
-    let mut indexes: Vec<usize> = reasons
+    let parts = message.split("preemption:").next().unwrap_or_default().split(", ");
+    let mut indexes: Vec<usize> = parts
         .clone()
-        .filter_map(|reason| {
-            NODE_REJECTIONS.iter().position(|known| known.texts.iter().any(|text| reason.contains(text)))
-        })
+        .filter_map(|part| NODE_REJECTIONS.iter().position(|known| known.is_named_by(part)))
         .collect();
-    let has_unknown_reason = indexes.len() < reasons.count();
+    let has_unknown_reason = indexes.len() < parts.count();
     indexes.sort_unstable();
     indexes.dedup();
     let Some(&first) = indexes.first() else {
@@ -140,12 +165,15 @@ fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
     let mut predicates: Vec<&str> = indexes.iter().map(|index| NODE_REJECTIONS[*index].predicate).collect();
     predicates.extend(has_unknown_reason.then_some("is excluded for another reason"));
     let mut steps = Remedy::new();
-    if message.contains(DEVICE_SHORTAGE) {
+    if indexes.iter().any(|index| NODE_REJECTIONS[*index].subject == DEVICE_PREFIX) {
         steps = steps.physical("Check that the device is plugged in", PhysicalTask::ReconnectDisk);
     }
     // The pod could run on another node, and waiting does not make the node of its volume suitable.
-    if message.contains(VOLUME_CONFLICT)
-        && matches!(NODE_REJECTIONS[first].texts, [WRONG_ARCHITECTURE | WRONG_LABELS | VOLUME_CONFLICT])
+    if message.contains(reasons::NODE_CONFLICT)
+        && matches!(
+            NODE_REJECTIONS[first].reasons,
+            [reasons::WRONG_ARCHITECTURE | reasons::LABELS_NOT_MATCHED | reasons::NODE_CONFLICT]
+        )
     {
         steps = steps.followed_by(advise_volume_move(pod));
     }

@@ -102,24 +102,25 @@ fn volume_on_an_unsuitable_node_is_named() {
 
 #[test]
 fn failed_image_pulls_are_explained() {
-    // The tag of the image looks like an HTTP status.
-    let image = "docker.io/library/web:401";
-    for (cause, expected) in [
-        ("not found", "does not exist"),
+    use resources::rules::image::PullFailure;
+    use resources::rules::image::PullFailureCause::{NotFound, Other, Refused, Unreachable, WrongPlatform};
+    for (cause, detail, expected) in [
+        (NotFound, "connect.lan/lookup:1: not found", "or its tag does not exist."),
+        (Refused, "mirror.lan: connection refused; docker.io: not found", "private or does not exist"),
+        (Unreachable, "mirror.lan: not found; docker.io: timed out", "does not exist in one source"),
+        (Unreachable, "registry-1.docker.io accepts no requests for 60 s", "no more downloads"),
         (
-            "registry-1.docker.io answered 401 Unauthorized: authentication required",
-            "does not give the image",
+            Unreachable,
+            "error sending request: dns error: failed to lookup address",
+            "cannot reach the registry",
         ),
-        ("registry-1.docker.io accepts no requests for 60 s", "no more downloads"),
-        ("error sending request: dns error: failed to lookup address", "cannot reach the registry"),
-        ("write layer: No space left on device (os error 28)", "disk is full"),
-        ("error sending request: invalid peer certificate: UnknownIssuer", "certificate"),
-        ("no image for linux/arm64/v8; it has linux/amd64", "for the CPU of this node"),
-        ("connect to 192.0.2.1:40404: Connection refused", "cannot reach"),
-        ("client error (Connect): received corrupt message", "does not answer with HTTPS"),
-        ("something new", "cannot be downloaded"),
+        (Other, "write layer: No space left on device (os error 28)", "disk is full"),
+        (Unreachable, "error sending request: invalid peer certificate: UnknownIssuer", "certificate"),
+        (WrongPlatform, "no image for linux/arm64/v8; it has linux/amd64", "for the CPU of this node"),
+        (Unreachable, "client error (Connect): received corrupt message", "does not answer with HTTPS"),
+        (Other, "something new", "cannot be downloaded"),
     ] {
-        let message = format!("Failed to pull image {image:?}: {image}: {cause}");
+        let message = PullFailure { image: "web:401", cause, detail }.to_string();
         for reason in ["ErrImagePull", "ImagePullBackOff"] {
             let waiting = json!({ "waiting": { "reason": reason, "message": message } });
             assert_explained(&pod_with_container("Pending", waiting, json!({})), expected);

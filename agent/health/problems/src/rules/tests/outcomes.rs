@@ -140,14 +140,26 @@ fn states_that_can_be_intended_are_advice() {
 }
 
 #[test]
-fn stopped_database_is_listed_while_its_namespace_has_another_workload() {
+fn workload_that_is_scaled_to_zero_is_no_problem() {
     let (mut cluster, labels) = (ClusterFixture::new(), json!({ "app": "db" }));
     cluster.put::<ServiceRow>("db", json!({ "spec": { "selector": labels } }));
     let spec = json!({ "replicas": 0, "template": { "metadata": { "labels": labels } } });
     cluster.put::<DeploymentRow>("db", json!({ "spec": spec }));
-    assert_eq!(cluster.ids(), NO_PROBLEMS);
     cluster.put::<DeploymentRow>("app", json!({ "status": { "readyReplicas": 1 } }));
-    assert_eq!(cluster.ids(), ["Deployment/default/db/Suspended"]);
+    assert_eq!(cluster.ids(), NO_PROBLEMS);
+}
+
+#[test]
+fn failed_job_is_advice_after_a_later_job_has_succeeded() {
+    let mut cluster = ClusterFixture::new();
+    let job = |minutes, end| {
+        created(minutes, json!({ "status": { "conditions": [{ "type": end, "status": "True" }] } }))
+    };
+    cluster.put::<JobRow>("import", job(20, "Failed"));
+    for (minutes, severity) in [(30, ProblemSeverity::AtRisk), (10, ProblemSeverity::Advice)] {
+        cluster.put::<JobRow>("import-2", job(minutes, "Complete"));
+        assert_eq!(cluster.problems()[0].severity, severity);
+    }
 }
 
 #[test]
@@ -175,7 +187,7 @@ fn large_image_gets_more_time() {
     cluster.put::<PodRow>("app-1", created(40, pod.clone()));
     assert_eq!(cluster.ids(), APP_FAILS);
     cluster.put::<PodRow>("app-1", created(1, pod));
-    cluster.put_event("Pod", "app-1", "Failed", "Failed to pull image \"web:1\": not found");
+    cluster.put_event("Pod", "app-1", "Failed", "Failed to pull image \"web:1\": NotFound: not found");
     cluster.put_event("Pod", "app-1", "Pulling", "");
     cluster.assert_first_says("its tag does not exist");
 }

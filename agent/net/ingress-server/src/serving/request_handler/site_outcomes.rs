@@ -6,6 +6,7 @@
 mod fault_texts;
 mod page_history;
 mod request_history;
+mod served_pages;
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -20,13 +21,14 @@ use http::header::{HOST, LOCATION, SET_COOKIE, USER_AGENT};
 use http::{Method, Request, Response, StatusCode, Uri};
 use k8s_openapi::api::core::v1::Service;
 use parking_lot::Mutex;
-use problem_kinds::{ObjectFault, ProblemKind, scale_problem_delay};
+use problem_kinds::{ObjectFault, PageSighting, ProblemKind, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use self::fault_texts::{describe_failed_page, describe_failed_requests, find_service, new_route_fault};
 use self::page_history::{PageHistory, PageSymptom, PageVisit, VisitResult};
-use self::request_history::{ROUND_INTERVAL, RequestHistory, RequestResult, hash_path};
+use self::request_history::{ROUND_SECONDS, RequestHistory, RequestResult, hash_path};
+use self::served_pages::{ServedPages, to_sighting};
 use super::forwarding::{EndpointCandidates, prepare_request_head};
 use super::{RequestHandler, RoutedRequest};
 use crate::routing::backend::WeightedBackend;
@@ -35,7 +37,6 @@ use crate::routing::route_policy::RoutePolicy;
 use crate::routing::table::{Route, RouteAction, RoutingTable};
 use crate::serving::message_body::{RequestBody, ResponseBody};
 
-const MAX_SUSPECTS: usize = 64;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const SLOW_RESPONSE_TIME: Duration = Duration::from_secs(4);
 
@@ -70,19 +71,39 @@ impl SuspectRoute {
         self.failing_history().is_some() || self.pages.worst_page().is_some()
     }
 
+    /// The file does not tell how old its failures are. Another node may have seen their repair long ago.
+    fn age_after_restart(&mut self) {
+        let ages = self.history.iter_mut().map(|history| &mut history.rounds_since_failure);
+        let ages = ages.chain(self.pages.pages.iter_mut().map(|failed| &mut failed.series.quiet_rounds));
+        ages.for_each(|rounds| *rounds += PageSighting::RECENT_SECONDS / ROUND_SECONDS);
+    }
+
     fn describe(&self, table: &RoutingTable, services: &[Arc<Service>]) -> Option<ObjectFault> {
         let route = self.find_route(table).filter(|route| is_judged(route))?;
-        let fault = new_route_fault(ProblemKind::RequestsFail, route)?;
-        let service = running_backend(route).and_then(|backend| find_service(backend, services));
-        match self.failing_history() {
-            Some(history) => describe_failed_requests(fault, history, service),
-            None => Some(describe_failed_page(fault, self.pages.worst_page()?, service)),
+        let backend = running_backend(route);
+        let service = backend.and_then(|backend| find_service(backend, services));
+        let mut fault = new_route_fault(ProblemKind::RequestsFail, route);
+        let Some(history) = self.failing_history() else {
+            let failed = self.pages.worst_page()?;
+            fault.failed_pages = vec![to_sighting(&self.owner, failed.page, failed.series.quiet_rounds)];
+            return Some(describe_failed_page(fault, failed, service));
+        };
+        if matches!(history.last_failure?, RequestResult::Unanswered(_))
+            && backend.is_some_and(|backend| backend.external_host().is_some())
+        {
+            let fault = new_route_fault(ProblemKind::ExternalServerSilent, route);
+            return Some(fault.with_explanation("The machine behind the site does not answer."));
         }
+        let pages = history.failed_paths.iter().map(|path| path ^ hash_path(Method::GET.as_str()));
+        fault.failed_pages =
+            pages.map(|page| to_sighting(&self.owner, page, history.rounds_since_failure)).collect();
+        describe_failed_requests(fault, history, service)
     }
 }
 
 fn is_judged(route: &Route) -> bool {
-    running_backend(route).is_some() || matches!(route.action, RouteAction::Redirect(_))
+    !route.kind.is_empty()
+        && (running_backend(route).is_some() || matches!(route.action, RouteAction::Redirect(_)))
 }
 
 fn list_endpoints(route: &Route) -> Vec<SocketAddr> {
@@ -101,6 +122,7 @@ fn running_backend(route: &Route) -> Option<&WeightedBackend> {
 pub struct SiteOutcomes {
     has_suspects: AtomicBool,
     suspects: Mutex<Vec<SuspectRoute>>,
+    served_pages: ServedPages,
     /// Keeps the failing routes across a reboot. It stays open, because the confined process cannot open it again.
     file: Option<Arc<File>>,
 }
@@ -178,10 +200,14 @@ impl PendingOutcome<'_> {
             && self.started_at.elapsed() > SLOW_RESPONSE_TIME
     }
 
+    fn hash_page(&self) -> u64 {
+        hash_path(&self.request.path) ^ hash_path(self.method.as_str())
+    }
+
     fn to_visit(&self, result: VisitResult) -> PageVisit {
         let target = self.uri.path_and_query().filter(|_| self.method == Method::GET);
         PageVisit {
-            page: hash_path(&self.request.path) ^ hash_path(self.method.as_str()),
+            page: self.hash_page(),
             url: target.map(|target| self.hash_url(target.as_str())),
             is_start_page: self.is_start_page(),
             // A tunnel that is not trusted gives all its visitors a private address.
@@ -196,19 +222,21 @@ impl Drop for PendingOutcome<'_> {
         if self.is_slow_start_page() {
             self.visit_result = Some(VisitResult::Failed(PageSymptom::SlowStartPage));
         }
+        let RoutedRequest { route, host, path, .. } = self.request;
+        if self.visit_result == Some(VisitResult::Served) {
+            self.outcomes.served_pages.record(&route.owner, self.hash_page(), self.is_start_page());
+        }
         let has_failed = self.result.is_failure() || self.result == RequestResult::Abandoned;
         let is_suspicious =
             has_failed || self.visit_result.is_some_and(|result| result != VisitResult::Served);
         if !is_suspicious && !self.outcomes.has_suspects.load(Ordering::Relaxed) {
             return;
         }
-        let RoutedRequest { route, host, path, .. } = self.request;
         if !is_judged(route) {
             return;
         }
         let mut suspects = self.outcomes.suspects.lock();
-        if is_suspicious && suspects.len() < MAX_SUSPECTS && !suspects.iter().any(|known| known.is_for(route))
-        {
+        if is_suspicious && !suspects.iter().any(|known| known.is_for(route)) {
             suspects.push(SuspectRoute {
                 owner: route.owner.clone(),
                 index: route.order.index,
@@ -226,7 +254,10 @@ impl Drop for PendingOutcome<'_> {
         let is_of_page = !self.result.is_failure()
             || suspect.history.as_ref().is_some_and(RequestHistory::has_one_odd_path);
         if let Some(result) = self.visit_result.filter(|_| is_of_page) {
-            suspect.pages.record_visit(self.to_visit(result));
+            let opened = suspect.pages.record_visit(self.to_visit(result));
+            if result == VisitResult::Served {
+                self.outcomes.served_pages.record(&route.owner, opened.page, opened.is_start_page);
+            }
         }
     }
 }
@@ -234,14 +265,16 @@ impl Drop for PendingOutcome<'_> {
 impl SiteOutcomes {
     /// If the file is missing or damaged, the next failed request finds the route again.
     pub fn load(path: &Path) -> Self {
-        let suspects: Vec<SuspectRoute> =
+        let mut suspects: Vec<SuspectRoute> =
             serde_json::from_slice(&std::fs::read(path).unwrap_or_default()).unwrap_or_default();
+        suspects.iter_mut().for_each(SuspectRoute::age_after_restart);
         let file = File::options().write(true).create(true).truncate(false).open(path).inspect_err(|error| {
             tracing::warn!(%error, file = %path.display(), "cannot open file of failing sites");
         });
         Self {
             has_suspects: AtomicBool::new(!suspects.is_empty()),
             suspects: Mutex::new(suspects),
+            served_pages: ServedPages::default(),
             file: file.ok().map(Arc::new),
         }
     }
@@ -270,20 +303,16 @@ impl SiteOutcomes {
     }
 
     pub fn list_faults(&self, table: &RoutingTable, services: &[Arc<Service>]) -> Vec<ObjectFault> {
-        let mut faults = Vec::from_iter(
-            self.failing_routes().iter().filter_map(|suspect| suspect.describe(table, services)),
-        );
-        // The registry keeps one fault for each object, which has to be the fault of its worst route.
-        let object = |fault: &ObjectFault| {
-            [&fault.kind, &fault.namespace, &fault.name, &fault.reason].map(String::clone)
-        };
-        faults.sort_by_key(|fault| (object(fault), fault.severity()));
-        faults.dedup_by_key(|fault| object(fault));
-        faults
+        self.failing_routes().iter().filter_map(|suspect| suspect.describe(table, services)).collect()
+    }
+
+    pub fn list_served_pages(&self) -> Vec<PageSighting> {
+        self.served_pages.list()
     }
 
     /// Returns whether a route has begun or ceased to fail.
     fn finish_round(&self, table: &RoutingTable) -> bool {
+        self.served_pages.finish_round();
         let (mut suspects, mut has_changed) = (self.suspects.lock(), false);
         suspects.retain_mut(|suspect| {
             let (was_failing, route) = (suspect.is_failing(), suspect.find_route(table));
@@ -330,7 +359,7 @@ impl RequestHandler {
             let targets: Vec<_> = self.outcomes.suspects.lock().iter_mut().filter_map(select).collect();
             drop(table);
             let probes = join_all(targets.into_iter().map(|(route, host)| self.probe_route(route, host)));
-            tokio::join!(probes, sleep(scale_problem_delay(ROUND_INTERVAL)));
+            tokio::join!(probes, sleep(scale_problem_delay(Duration::from_secs(ROUND_SECONDS.into()))));
             let table = self.table.borrow().clone();
             if self.outcomes.finish_round(&table) {
                 self.outcomes.save().await;

@@ -225,6 +225,7 @@ fn translate_rules(builder: &RoutingBuilder<'_>, source: RouteSource<'_>) -> (Ve
             };
             routes.push(Route {
                 owner: format!("{} {object}", kind.name().to_lowercase()),
+                kind: kind.name(),
                 matcher,
                 covers_nested_subdomains: true,
                 excluded_hosts: Vec::new(),

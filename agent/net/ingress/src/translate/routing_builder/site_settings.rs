@@ -78,6 +78,7 @@ fn filter_for_route(filter: &RequestFilter, route: &Route) -> Option<RequestFilt
 fn route_for_other_requests() -> Route {
     Route {
         owner: "redirect to HTTPS".to_owned(),
+        kind: "",
         matcher: RequestMatcher::from_path(PathMatcher::from_prefix("/")),
         covers_nested_subdomains: true,
         excluded_hosts: Vec::new(),

@@ -347,6 +347,7 @@ impl IngressRouteTranslation<'_> {
         let precedence = Reverse(matcher.precedence());
         let mut route = Route {
             owner: format!("ingressroute {}", self.object.name),
+            kind: "IngressRoute",
             covers_nested_subdomains: false,
             excluded_hosts: Vec::new(),
             enables_regex: false,

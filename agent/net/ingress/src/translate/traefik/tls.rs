@@ -304,6 +304,7 @@ fn refuse_host(builder: &mut RoutingBuilder<'_>, host: &str, users: &[TlsHost], 
     };
     let route = Route {
         owner: "tlsoption".to_owned(),
+        kind: "TLSOption",
         matcher,
         covers_nested_subdomains: false,
         excluded_hosts: Vec::new(),

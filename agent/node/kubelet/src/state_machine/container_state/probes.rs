@@ -62,10 +62,9 @@ impl ContainerState {
             (ProbeType::Startup, Some(true)) => self.has_passed_startup_probe = true,
             (ProbeType::Readiness, Some(is_ready)) => self.has_passed_readiness_probe = is_ready,
             (ProbeType::Liveness | ProbeType::Startup, Some(false)) => {
-                let message = format!(
-                    "Container {} failed {} probe, will be restarted",
-                    self.settings.name,
-                    name.to_lowercase()
+                let message = resources::rules::failure_texts::describe_probe_restart(
+                    &self.settings.name,
+                    &name.to_lowercase(),
                 );
                 self.begin_stop(
                     now,

@@ -230,7 +230,12 @@ impl LayerUnpacker {
             }
             EntryType::Char | EntryType::Block | EntryType::Fifo => create_special_file(&path, kind, entry)?,
             EntryType::XGlobalHeader => return Ok(()),
-            other => return Err(io::Error::other(format!("entry type {other:?} is not supported"))),
+            other => {
+                return Err(io::Error::other(format!(
+                    "entry type {} is not supported",
+                    char::from(other.as_byte())
+                )));
+            }
         }
         set_metadata(&path, kind, entry)?;
         if kind == EntryType::Directory {

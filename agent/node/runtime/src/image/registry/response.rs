@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use reqwest::{Response, StatusCode};
+use resources::rules::failure_texts::PULLS_LIMITED;
 
 /// Maximum number of characters of an error response in an error message.
 const MAX_ERROR_MESSAGE_LENGTH: usize = 500;
@@ -22,7 +23,7 @@ pub(crate) enum RegistryError {
         text: String,
     },
     /// The registry accepts no requests until a delay (`Retry-After`) has passed.
-    #[error("{host} accepts no requests for {} s{}", wait.as_secs(), prefix_with_colon(text))]
+    #[error("{host} {PULLS_LIMITED} {} s{}", wait.as_secs(), prefix_with_colon(text))]
     RateLimited {
         host: String,
         /// The registry's error message.

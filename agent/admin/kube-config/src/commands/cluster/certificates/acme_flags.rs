@@ -109,7 +109,11 @@ impl AcmeFlags {
 
     fn apply_domain_flags(&self, domains: &mut Vec<String>) -> Result<()> {
         for domain in &self.remove_domain {
-            ensure!(domains.contains(domain), "cannot remove {domain}, because the domains are {domains:?}");
+            ensure!(
+                domains.contains(domain),
+                "cannot remove {domain}, because the domains are {}",
+                domains.join(", ")
+            );
         }
         domains.retain(|domain| !self.remove_domain.contains(domain));
         for domain in &self.domain {

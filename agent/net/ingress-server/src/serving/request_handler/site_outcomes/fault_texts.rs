@@ -11,14 +11,11 @@ use super::request_history::{RequestHistory, RequestResult};
 use crate::routing::backend::WeightedBackend;
 use crate::routing::table::Route;
 
-const ROUTE_KINDS: [&str; 4] = ["Ingress", "HTTPRoute", "GRPCRoute", "IngressRoute"];
 const PROTOCOL_STEP: &str =
     "Check that the ingress and the application both use HTTP, or both HTTPS, at the backend's port";
 
-pub(super) fn new_route_fault(problem: ProblemKind, route: &Route) -> Option<ObjectFault> {
-    let (resource, _) = route.owner.split_once(' ')?;
-    let kind = ROUTE_KINDS.into_iter().find(|kind| kind.eq_ignore_ascii_case(resource))?;
-    Some(ObjectFault::new(problem, kind, &route.order.object.namespace, &route.order.object.name))
+pub(super) fn new_route_fault(problem: ProblemKind, route: &Route) -> ObjectFault {
+    ObjectFault::new(problem, route.kind, &route.order.object.namespace, &route.order.object.name)
 }
 
 /// Returns the namespace and the name of the backend's Service, if that Service selects pods.
@@ -90,7 +87,7 @@ pub(super) fn describe_failed_page(
         PageSymptom::Refused(status) => (
             AtRisk,
             format!("The start page of {site} keeps answering with the status {status}. No other page was served meanwhile."),
-            log.followed_by(refusal_steps(status)).advise("If the site has no start page by design, mute this problem"),
+            log.followed_by(refusal_steps(status)),
         ),
         PageSymptom::RefusedPage(status) => (
             Advice,

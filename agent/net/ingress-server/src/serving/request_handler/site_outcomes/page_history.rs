@@ -69,14 +69,14 @@ struct RedirectChain {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct FailureSeries {
-    pub is_lasting: bool,
+    is_lasting: bool,
     pub quiet_rounds: u32,
     age_rounds: u32,
     failed_rounds: u32,
 }
 
 impl FailureSeries {
-    pub fn finish_round(&mut self) {
+    fn finish_round(&mut self) {
         let has_failed = self.quiet_rounds == 0;
         self.age_rounds += 1;
         self.quiet_rounds += 1;
@@ -89,8 +89,8 @@ impl FailureSeries {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FailedPage {
     pub symptom: PageSymptom,
-    page: u64,
-    series: FailureSeries,
+    pub page: u64,
+    pub series: FailureSeries,
     /// True if the site serves other pages, as an API without a start page does.
     is_intended: bool,
 }
@@ -107,14 +107,14 @@ impl FailedPage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PageHistory {
-    pages: Vec<FailedPage>,
+    pub pages: Vec<FailedPage>,
     #[serde(skip)]
     chain: Option<RedirectChain>,
 }
 
 impl PageHistory {
-    /// The result after a redirect counts for the page that the visitor has opened.
-    pub fn record_visit(&mut self, visit: PageVisit) {
+    /// The result after a redirect counts for the page that the visitor has opened. Returns the visit of that page.
+    pub fn record_visit(&mut self, visit: PageVisit) -> PageVisit {
         let chain = self.chain.take_if(|chain| Some(chain.next_url) == visit.url);
         let (first, length) = chain.map_or((visit, 1), |chain| (chain.first, chain.length + 1));
         match visit.result {
@@ -138,10 +138,14 @@ impl PageHistory {
             }
             VisitResult::Failed(symptom) => self.record_failure(first, symptom),
         }
+        first
     }
 
     fn record_failure(&mut self, visit: PageVisit, symptom: PageSymptom) {
         let is_relevant = match symptom {
+            // An API or a bucket has no start page, and an allow list refuses visitors on purpose. The page's earlier
+            // symptom has ended.
+            PageSymptom::Refused(403 | 404) => return self.pages.retain(|failed| failed.page != visit.page),
             PageSymptom::RedirectLoop => visit.is_start_page || visit.is_local,
             PageSymptom::Refused(_) | PageSymptom::SlowStartPage => visit.is_start_page && visit.is_local,
             PageSymptom::TooLarge | PageSymptom::ServerError(_) | PageSymptom::MissingAsset => visit.is_local,
@@ -212,7 +216,9 @@ mod tests {
 
     fn run(history: &mut PageHistory, rounds: u32, visits: &[PageVisit]) -> Option<PageSymptom> {
         for _ in 0..rounds {
-            visits.iter().for_each(|visit| history.record_visit(*visit));
+            for visit in visits {
+                history.record_visit(*visit);
+            }
             history.finish_round();
         }
         history.worst_page().map(|failed| failed.symptom)
@@ -221,16 +227,20 @@ mod tests {
     #[test]
     fn only_pages_that_fail_for_their_users_count() {
         let not_found = |page| visit(page, Failed(Refused(404)));
+        let bad_request = |page| visit(page, Failed(Refused(400)));
         for (visits, expected) in [
-            (vec![not_found(0)], Some(Refused(404))),
-            (vec![redirect(0, 1), not_found(1)], Some(Refused(404))),
+            (vec![not_found(0)], None),
+            (vec![visit(0, Failed(Refused(403)))], None),
+            (vec![redirect(0, 1), not_found(1)], None),
+            (vec![bad_request(0)], Some(Refused(400))),
+            (vec![redirect(0, 1), bad_request(1)], Some(Refused(400))),
             (vec![not_found(1)], Some(RefusedPage(404))),
             (vec![visit(0, Served), not_found(1)], None),
             (vec![visit(0, Served), visit(1, Failed(Refused(403)))], Some(RefusedPage(403))),
             (vec![visit(1, Failed(Refused(403))), redirect(1, 0)], None),
             (vec![visit(0, Served), visit(1, Failed(MissingAsset))], Some(MissingAsset)),
-            (vec![PageVisit { is_local: false, ..not_found(0) }], None),
-            (vec![not_found(0), visit(1, Served)], None),
+            (vec![PageVisit { is_local: false, ..bad_request(0) }], None),
+            (vec![bad_request(0), visit(1, Served)], None),
             (vec![redirect(0, 0), visit(1, Served)], Some(RedirectLoop)),
             ([redirect(0, 1), redirect(1, 0)].repeat(10), Some(RedirectLoop)),
             (vec![redirect(0, 1); 20], None),

@@ -1,11 +1,10 @@
 //! Decides from the results of requests whether a route fails. Time is counted in rounds.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const ROUND_SECONDS: u32 = 10;
 /// A pod without a readiness probe gets requests while its program starts.
 pub(super) const MIN_AGE_ROUNDS: u32 = 9;
 /// Two restarts of a container are two bursts of failures, and no lasting fault.
@@ -51,7 +50,7 @@ pub(super) struct RequestHistory {
     /// One bit for each of the last requests, which is set for a failure.
     recent_failures: u16,
     /// Hashes, because paths can be secret.
-    failed_paths: Vec<u64>,
+    pub failed_paths: Vec<u64>,
     /// True if a path that has not failed gives a page.
     has_working_path: bool,
     /// True if a failed path has worked since the last failure.
@@ -63,7 +62,7 @@ pub(super) struct RequestHistory {
     needs_probe: bool,
     age_rounds: u32,
     failed_rounds: u32,
-    rounds_since_failure: u32,
+    pub rounds_since_failure: u32,
 }
 
 pub(super) fn hash_path(path: &str) -> u64 {

@@ -1,0 +1,86 @@
+//! Tests of the rules that keep the list short: one cause is one problem, and what the owner intends is no alarm.
+
+use problem_kinds::PageSighting;
+use problem_kinds::ProblemSeverity::{Advice, AtRisk, Down};
+use problem_ledger::LedgerReport;
+use resources::rules::image::{PullFailure, PullFailureCause};
+
+use super::*;
+use crate::build_problem_list;
+
+impl ClusterFixture {
+    fn listed_headlines(&self, ledger: &LedgerReport) -> Vec<(String, bool)> {
+        let (list, _) = build_problem_list(&self.cache, &self.raft, &self.machines, ledger, Timestamp::now());
+        list.problems.into_iter().map(|problem| (problem.headline, problem.is_muted)).collect()
+    }
+}
+
+#[test]
+fn cordoned_node_is_off_on_purpose_unless_it_reboots_or_stops_an_application() {
+    let mut cluster = ClusterFixture::new();
+    let severities = |cluster: &ClusterFixture| Vec::from_iter(cluster.problems().iter().map(|p| p.severity));
+    let mut node = node("Unknown", 5);
+    node["spec"]["unschedulable"] = json!(true);
+    node["status"]["nodeInfo"] = json!({ "bootID": "2" });
+    for (rebooted_from, expected) in [("2", [Down, AtRisk]), ("1", [Advice, Advice])] {
+        node["metadata"]["annotations"] = json!({ "bramble.io/rebooted-from": rebooted_from });
+        cluster.put_node("b", node.clone());
+        assert_eq!(severities(&cluster), expected, "{rebooted_from}");
+    }
+    cluster.put::<PodRow>("app-old", pod(Some("b"), json!({ "phase": "Running" })));
+    assert_eq!(severities(&cluster), [Down, Advice]);
+    cluster.raft.leader = None;
+    assert_eq!(cluster.ids()[0], "Cluster/NoLeader");
+}
+
+#[test]
+fn equal_advice_is_one_entry_that_keeps_the_mutes_of_its_objects() {
+    let (mut cluster, mut ledger) = (ClusterFixture::new(), LedgerReport::default());
+    let advice = |name| object_fault("Ingress", name, "KeepsWarning").with_severity(Advice);
+    cluster.report_object_faults("a", ["blog", "shop", "wiki"].map(advice).into());
+    let (list, _) =
+        build_problem_list(&cluster.cache, &cluster.raft, &cluster.machines, &ledger, Timestamp::now());
+    assert_eq!(list.problems.len(), 1);
+    assert_eq!(list.problems[0].objects, ["default/blog", "default/shop", "default/wiki"]);
+
+    ledger.muted_ids.0.insert("reported/Ingress/default/blog/KeepsWarning".to_owned());
+    let [(muted, true), (others, false)] = &cluster.listed_headlines(&ledger)[..] else {
+        panic!("{:?}", cluster.listed_headlines(&ledger))
+    };
+    assert!(muted.contains("blog") && others.contains("shop") && others.ends_with("(and 1 more)"));
+}
+
+#[test]
+fn fault_of_a_site_ends_when_another_node_serves_the_page() {
+    let mut cluster = ClusterFixture::new();
+    let mut fault = object_fault("Ingress", "site", "RequestsFail");
+    fault.failed_pages = vec![PageSighting { page: 1, age_seconds: 100 }];
+    cluster.report_object_faults("a", vec![fault.clone()]);
+    for (page, age_seconds, problem_count) in [(2, 0, 1), (1, 200, 1), (1, 0, 0)] {
+        let served_pages = vec![PageSighting { page, age_seconds }];
+        cluster.machines.set_report("b", Some(MachineReport { served_pages, ..MachineReport::default() }));
+        assert_eq!(cluster.listed_headlines(&LedgerReport::default()).len(), problem_count);
+    }
+
+    // The other node forgets its success first.
+    cluster.machines.set_report("b", None);
+    fault.failed_pages[0].age_seconds = 1000;
+    cluster.report_object_faults("a", vec![fault]);
+    assert_eq!(cluster.listed_headlines(&LedgerReport::default()), []);
+}
+
+#[test]
+fn pods_that_cannot_look_up_their_registry_join_the_problem_of_the_name_server() {
+    let mut cluster = ClusterFixture::new();
+    let fault = object_fault("Cluster", "", "OutsideNamesFail").with_severity(AtRisk);
+    cluster.report_object_faults("a", vec![fault]);
+    for (cause, detail, problem_count) in [
+        (PullFailureCause::Unreachable, "dns error: no answer", 1),
+        (PullFailureCause::NotFound, "not found", 2),
+    ] {
+        let message = PullFailure { image: "i", cause, detail }.to_string();
+        let state = json!({ "waiting": { "reason": "ErrImagePull", "message": message } });
+        cluster.put::<PodRow>("app-1", pod_with_state("Pending", state));
+        assert_eq!(cluster.ids().len(), problem_count, "{detail}");
+    }
+}
