@@ -35,7 +35,7 @@ drills! {
 
 /// Returns the server and the URL of the drill's own repository. With an existing repository, the cluster leaves it to
 /// the owner whether backups include images.
-fn enable_backups(drill: &DrillRun<'_>) -> (LanServer, String) {
+pub(super) fn enable_backups(drill: &DrillRun<'_>) -> (LanServer, String) {
     let (server, url) = start_backup_server(drill.cluster);
     let repository = format!("{url}{}/", drill.namespace);
     drill.run(&format!(

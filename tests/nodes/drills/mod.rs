@@ -3,6 +3,7 @@
 mod backups;
 mod connections;
 pub(crate) mod harness;
+mod healthy;
 mod node_files;
 mod nodes;
 mod notifications;

@@ -25,7 +25,6 @@ drills! {
         held_back_stateful_set => [Suspended],
         failed_nightly_run => [PodsFail],
         hanging_run => [PodsFail],
-        suspended_cron_job => [Suspended],
     }
 }
 
@@ -203,11 +202,5 @@ fn failed_nightly_run(drill: &mut DrillRun<'_>) {
 
 fn hanging_run(drill: &mut DrillRun<'_>) {
     start_cron_job(drill, "* * * * *", "sleep 9999");
-    drill.repair();
-}
-
-fn suspended_cron_job(drill: &mut DrillRun<'_>) {
-    start_cron_job(drill, "* * * * *", "exit 0");
-    drill.run(r#"kubectl patch cronjob app -p '{"spec": {"suspend": true}}'; kubectl set env cronjob/app CORRECTED=yes"#);
     drill.repair();
 }

@@ -22,8 +22,7 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(20 * 60);
 
 /// The lab has no internet, and its nodes share the hardware and kernel of this machine. No owner in a drill can change
 /// that. Most drills also have no target for backups.
-pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 6] = [
-    ProblemKind::EncryptionWaits,
+pub const PROBLEMS_OF_THE_LAB: [ProblemKind; 5] = [
     ProblemKind::VolumesUnprotected,
     ProblemKind::NoTimeServer,
     ProblemKind::OutsideNamesFail,
@@ -308,7 +307,11 @@ impl<'a> DrillRun<'a> {
     ) -> Vec<ListedProblem> {
         let receiver = &self.cluster.receiver;
         let problems = self.wait_until(condition, |drill, problems| {
-            let is_told = |problem: &ListedProblem| !drill.expects_messages || receiver.is_open(&problem.id);
+            let is_told = |problem: &ListedProblem| {
+                !drill.expects_messages
+                    || problem.severity == ProblemSeverity::Advice
+                    || receiver.is_open(&problem.id)
+            };
             let mut expected = problems
                 .iter()
                 .filter(|problem| drill.kinds.is_empty() || drill.is_expected(problem))

@@ -5,9 +5,8 @@ use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
 drills! {
     #[ignore = "slow: hack/test --release"]
     fn failing_pages() { DrillCluster::start("drill-pages", "--nodes 1") } run_side_by_side {
-        missing_start_page => [RequestsFail],
+        refused_host => [RequestsFail],
         redirect_loop => [RequestsFail],
-        wrong_allow_list => [RequestsFail],
         wrong_protocol => [RequestsFail],
         broken_sign_in => [RequestsFail],
     }
@@ -25,21 +24,19 @@ fn annotate_site(drill: &mut DrillRun<'_>, name: &str, value: &str) {
     drill.can_correct("Ingress", "app", &format!("{command}-"));
 }
 
-fn missing_start_page(drill: &mut DrillRun<'_>) {
+/// Django answers like this for a host that its settings do not name.
+fn refused_host(drill: &mut DrillRun<'_>) {
     drill.deploy(Application::default().with_site());
-    drill.run("kubectl exec deployment/app -- mv /data/index.html /data/saved");
+    let script = "mkdir /data/cgi-bin; cd /data; mv index.html saved; \
+                  printf \"#!/bin/sh\\necho Status: 400 Bad Request; echo\" >cgi-bin/index.cgi; chmod +x cgi-bin/*";
+    drill.run(&format!("kubectl exec deployment/app -- sh -c '{script}'"));
     drill.can_correct("Ingress", "app", "kubectl exec deployment/app -- mv /data/saved /data/index.html");
-    repair_with_explanation(drill, "404");
+    repair_with_explanation(drill, "400");
 }
 
 fn redirect_loop(drill: &mut DrillRun<'_>) {
     annotate_site(drill, "permanent-redirect", "http://redirect-loop.test");
     repair_with_explanation(drill, "in a loop");
-}
-
-fn wrong_allow_list(drill: &mut DrillRun<'_>) {
-    annotate_site(drill, "whitelist-source-range", "192.0.2.0/24");
-    repair_with_explanation(drill, "403");
 }
 
 fn wrong_protocol(drill: &mut DrillRun<'_>) {
