@@ -88,7 +88,7 @@ fn start_applications(drill: &DrillRun<'_>) {
           spec: {podSelector: {matchLabels: {app: confined}}, policyTypes: [Egress]}}",
     );
     // A worker exits when its queue is empty.
-    deploy(drill, "worker", "sleep 3", json!({}));
+    deploy(drill, "worker", "sleep 16", json!({}));
     // A CronJob is suspended.
     drill.run(
         r#"kubectl create cronjob paused --image busybox --schedule '0 0 1 1 *' -- true
@@ -139,7 +139,12 @@ fn healthy_situations_send_nothing() {
     start_applications(&drill);
 
     // The waits end when the rules have judged what they list as advice.
-    let mut awaited_kinds = vec![ProblemKind::NodeLost, ProblemKind::DiskFillsUp];
+    let mut awaited_ids = vec![
+        "Node/node3/Lost",
+        "Node/node2/DiskFillsUp",
+        "healthy/worker/PodsFail",
+        "Job/healthy/import/PodsFail",
+    ];
     let mut imported_files = 0..14;
     cluster.wait_until_ok("the advice is listed, and the sites answer", |_| {
         // An import fills a third of the disk.
@@ -149,10 +154,10 @@ fn healthy_situations_send_nothing() {
         let problems = cluster.read_problems()?.problems;
         let advice =
             Vec::from_iter(problems.iter().filter(|problem| problem.severity == ProblemSeverity::Advice));
-        awaited_kinds.retain(|kind| !advice.iter().any(|problem| problem.key.reason == kind.reason()));
+        awaited_ids.retain(|id| !advice.iter().any(|problem| problem.id.ends_with(id)));
         visit_sites(&cluster)?;
-        let is_done = awaited_kinds.is_empty() && imported_files.is_empty();
-        is_done.then_some(()).ok_or_else(|| format!("{awaited_kinds:?} in {problems:#?}"))
+        let is_done = awaited_ids.is_empty() && imported_files.is_empty();
+        is_done.then_some(()).ok_or_else(|| format!("{awaited_ids:?} in {problems:#?}"))
     });
     drill.run("kubectl rollout status deployment slow --timeout=180s");
 

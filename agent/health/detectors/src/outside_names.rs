@@ -11,6 +11,8 @@ use problem_kinds::{
     FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, UpdateImpact,
 };
 
+/// Exists after the first answer of a name server, so that a restart does not turn an outage into advice.
+const ONLINE_FILE: &str = "was-online";
 /// Tests do not shorten it, because the retries of one lookup would then count as a lasting fault.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Lookups have to fail in this many intervals. On a node that was online, failed probes count too.
@@ -24,13 +26,15 @@ const FAULT_DELAY: Duration = Duration::from_secs(50);
 pub async fn report_outside_names(
     node: String,
     config_file: PathBuf,
+    data_dir: PathBuf,
     list_servers: impl Fn() -> Vec<SocketAddr> + Clone + Send + 'static,
     metrics: Arc<DnsMetrics>,
     registry: FaultRegistry,
 ) {
     let reporter = registry.add_reporter(FAULT_DELAY).judging(&[ProblemKind::OutsideNamesFail]);
     let (mut failed_lookups, mut failed_intervals) = (0, 0);
-    let mut was_online = false;
+    let online_file = data_dir.join(ONLINE_FILE);
+    let mut was_online = tokio::fs::try_exists(&online_file).await.unwrap_or_default();
     for interval in 0_u64.. {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let count = metrics.upstream.failed_lookups();
@@ -44,6 +48,9 @@ pub async fn report_outside_names(
         }
         let servers = sys::run_blocking(list_servers.clone()).await;
         if dns::probe_upstream_servers(&servers, &metrics).await {
+            if !was_online && let Err(error) = tokio::fs::write(&online_file, "").await {
+                tracing::debug!(%error, "cannot record that a name server has answered");
+            }
             (failed_intervals, was_online) = (0, true);
             reporter.set([]);
         } else if failed_intervals >= MIN_FAILED_INTERVALS {

@@ -47,11 +47,17 @@ pub(crate) enum NotificationKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ProblemText {
+    #[serde(deserialize_with = "read_severity")]
     pub(crate) severity: ProblemSeverity,
     pub(crate) headline: String,
     pub(crate) objects: String,
     pub(crate) explanation: String,
     pub(crate) next_step: String,
+}
+
+/// A stored record can have `null`.
+fn read_severity<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<ProblemSeverity, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl From<&ListedProblem> for ProblemText {
@@ -96,7 +102,7 @@ impl ProblemChange {
             (ProblemTransition::Began, _, ProblemSeverity::Down) => "Down",
             (ProblemTransition::Began, _, ProblemSeverity::AtRisk) => "At risk",
             (ProblemTransition::Began, _, ProblemSeverity::Advice) => "Advice",
-            (_, ProblemEnding::Deleted, _) => "Ended by a deletion",
+            (_, ProblemEnding::GivenUp, _) => "Ended without a repair",
             (_, ProblemEnding::Lessened, _) => "No longer urgent",
             (ProblemTransition::Ended, ..) => "Resolved",
             (ProblemTransition::BeganAndEnded, ..) => "Occurred and is resolved",
@@ -261,6 +267,12 @@ mod tests {
             ending: ProblemEnding::Repaired,
             text: (&problem).into(),
         }
+    }
+
+    #[test]
+    fn stored_text_without_a_severity_opens() {
+        let text: ProblemText = serde_json::from_str(r#"{"severity": null}"#).unwrap();
+        assert_eq!(text.severity, ProblemSeverity::AtRisk);
     }
 
     #[test]

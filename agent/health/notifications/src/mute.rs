@@ -51,7 +51,7 @@ pub async fn run_mute_command(
     let problem = problems.find(|problem| problem.id == *id || problem.merged_ids.contains(id));
     let merged_ids =
         problem.iter().filter(|problem| problem.id == *id).flat_map(|problem| &problem.merged_ids);
-    for id in merged_ids.chain([id]) {
+    for id in [id].into_iter().chain(merged_ids) {
         match (&request, &problem) {
             (MuteRequest::Unmute(_), _) if mutes.unmute(id) => {}
             (MuteRequest::Unmute(_), _) => return Err(MuteError::NotMuted(id.clone())),

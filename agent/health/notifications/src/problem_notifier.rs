@@ -201,8 +201,8 @@ impl ProblemNotifier {
         match known_severity {
             Some(severity) if severity == problem.severity => return,
             Some(severity) if !filter.allows(id, problem.severity) => {
-                self.record.announced.remove(id);
-                let text = ProblemText { severity, ..text };
+                let headline = self.record.announced.remove(id).unwrap_or_default().text.headline;
+                let text = ProblemText { severity, headline, ..text };
                 return self.queue_change(id, ProblemTransition::Ended, ProblemEnding::Lessened, text);
             }
             Some(severity) if severity < problem.severity => {}

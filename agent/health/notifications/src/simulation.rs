@@ -66,7 +66,7 @@ impl RecoveryEvidence for SimulatedEvidence {
         !self.broken_names.contains(&object.name)
     }
 
-    fn was_deleted(&self, object: &ProblemObject, _: i64) -> bool {
+    fn was_given_up(&self, object: &ProblemObject, _: i64) -> bool {
         self.deleted_names.contains(&object.name)
     }
 

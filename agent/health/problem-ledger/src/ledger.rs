@@ -52,8 +52,8 @@ pub struct LedgerRecord {
 pub enum ProblemEnding {
     #[default]
     Repaired,
-    /// The object or its data is gone.
-    Deleted,
+    /// The object is stopped, or it or its data is gone.
+    GivenUp,
     /// Nothing shows a repair, so the end is not sent.
     Expired,
     /// The problem continues with a severity that is not sent.
@@ -73,7 +73,7 @@ struct OpenProblem {
     /// True if an application or a node was down when the problem was last listed.
     is_down: bool,
     #[serde(skip)]
-    is_deleted: bool,
+    is_given_up: bool,
     /// Goes into the history when the outage has ended.
     outage: Option<Incident>,
     #[serde(skip)]
@@ -88,6 +88,8 @@ struct ProblemTimers {
     down_for: Duration,
     /// How long the problem has had its current severity.
     severity_for: (ProblemSeverity, Duration),
+    /// How long an open problem has recently been worse than its record says.
+    worse_in_total: Duration,
     /// For an open problem, this counts only while the thing works.
     absent_for: Duration,
 }
@@ -137,7 +139,12 @@ impl ProblemLedger {
     pub fn observe(&mut self, list: &ProblemList, facts: &[ClusterFact], clock: ClockReading) {
         let elapsed = self.advance_clock(clock).min(scale_problem_delay(MAX_OBSERVATION_GAP));
         self.has_unsaved_changes |= self.record.history.observe(facts, clock);
-        let observed = || list.problems.iter().filter(|problem| !problem.is_unconfirmed);
+        // An open problem that has become a part of merged advice continues as advice.
+        let merged_ids = list.problems.iter().flat_map(|problem| &problem.merged_ids);
+        let to_advice =
+            |open: &OpenProblem| ListedProblem { severity: ProblemSeverity::Advice, ..open.problem.clone() };
+        let merged = Vec::from_iter(merged_ids.filter_map(|id| self.record.open.get(id)).map(to_advice));
+        let observed = || list.problems.iter().filter(|problem| !problem.is_unconfirmed).chain(&merged);
         let observed_ids: BTreeSet<&String> = observed().map(|problem| &problem.id).collect();
         let absent_ids = Vec::from_iter(self.timers.keys().filter(|id| !observed_ids.contains(id)).cloned());
         absent_ids.iter().for_each(|id| self.observe_absent(id, list, elapsed));
@@ -157,7 +164,7 @@ impl ProblemLedger {
     pub fn expected_ending(&self, id: &str) -> Option<ProblemEnding> {
         Some(match self.record.open.get(id)? {
             open if open.problem.is_expiring => ProblemEnding::Expired,
-            open if open.is_deleted => ProblemEnding::Deleted,
+            open if open.is_given_up => ProblemEnding::GivenUp,
             _ => ProblemEnding::Repaired,
         })
     }
@@ -225,7 +232,14 @@ impl ProblemLedger {
         let timers = self.timers.entry(problem.id.clone()).or_default();
         let continue_if = |lasts: bool, time: Duration| if lasts { time + elapsed } else { Duration::ZERO };
         let (severity, severity_for) = timers.severity_for;
+        let open_severity = self.record.open.get(&problem.id).map(|open| open.problem.severity);
+        let worse_in_total = match open_severity.is_some_and(|open| problem.severity < open) {
+            true => timers.worse_in_total + elapsed,
+            false if severity_for > scale_problem_delay(SIGHTING_MEMORY) => Duration::ZERO,
+            false => timers.worse_in_total,
+        };
         *timers = ProblemTimers {
+            worse_in_total,
             last_listed_at: Some(self.clock.monotonic),
             listed_in_total: timers.listed_in_total + elapsed,
             listed_for: timers.listed_for + elapsed,
@@ -247,7 +261,8 @@ impl ProblemLedger {
         // A lower severity is like an end, so that a problem that keeps getting worse is not sent each time.
         let (earlier_severity, (_, severity_for)) = (open.problem.severity, timers.severity_for);
         let is_lessened = problem.severity > earlier_severity && severity_for > lessening_delay;
-        let is_worse = problem.severity < earlier_severity && has_lasted(severity_for);
+        let is_worse = problem.severity < earlier_severity
+            && (has_lasted(severity_for) || worse_in_total > scale_problem_delay(INTERMITTENT_OPENING_DELAY));
         let severity = if is_lessened || is_worse { problem.severity } else { earlier_severity };
         let problem = ListedProblem { severity, ..problem.clone() };
         self.has_unsaved_changes |= is_new || is_lessened || is_worse;
@@ -260,12 +275,15 @@ impl ProblemLedger {
         // The next leader must not take a problem that has returned for repaired.
         self.has_unsaved_changes |= std::mem::take(&mut open.is_saved_as_working);
         (open.problem, open.is_down) = (to_stored(&problem), is_down);
-        (open.has_worked, open.is_deleted) = (false, false);
+        (open.has_worked, open.is_given_up) = (false, false);
         if is_down && open.outage.is_none() && (is_new || has_lasted(timers.down_for)) {
             open.outage = Some(Incident::outage(&open.problem.headline, timers.down_for, self.clock));
             self.has_unsaved_changes = true;
         }
         open.extend_outage(self.clock.time_before(Duration::ZERO));
+        if is_worse {
+            self.timers.entry(problem.id.clone()).or_default().worse_in_total = Duration::ZERO;
+        }
         if is_lessened {
             self.record_ending(&problem.id);
         }
@@ -296,9 +314,15 @@ impl ProblemLedger {
     fn observe_absent(&mut self, id: &str, list: &ProblemList, elapsed: Duration) {
         let mut delay = self.closing_delay(id);
         let Some(timers) = self.timers.get_mut(id) else { return };
-        let ProblemTimers { last_listed_at, listed_in_total, absent_for, .. } = *timers;
+        let ProblemTimers { last_listed_at, listed_in_total, worse_in_total, absent_for, .. } = *timers;
         let absent_for = absent_for + elapsed;
-        *timers = ProblemTimers { last_listed_at, listed_in_total, absent_for, ..ProblemTimers::default() };
+        *timers = ProblemTimers {
+            last_listed_at,
+            listed_in_total,
+            worse_in_total,
+            absent_for,
+            ..ProblemTimers::default()
+        };
         let has_closings = self.record.closings.contains_key(id);
         let Some(open) = self.record.open.get_mut(id) else {
             if absent_for > scale_problem_delay(SIGHTING_MEMORY) {
@@ -312,7 +336,7 @@ impl ProblemLedger {
             }
             return;
         };
-        open.is_deleted = list.deleted_ids.contains(id);
+        open.is_given_up = list.given_up_ids.contains(id);
         let unconfirmed = list.problems.iter().find(|problem| problem.id == id);
         if unconfirmed.is_some_and(|problem| problem.is_expiring) && !open.problem.is_expiring {
             (open.problem.is_expiring, self.has_unsaved_changes) = (true, true);
@@ -369,6 +393,7 @@ fn to_stored(problem: &ListedProblem) -> ListedProblem {
         explanation: shorten(&problem.explanation),
         affected_objects: affected_objects.take(MAX_STORED_OBJECTS).cloned().collect(),
         objects: problem.objects.iter().take(MAX_STORED_OBJECTS).cloned().collect(),
+        endangered_claims: problem.endangered_claims.iter().take(MAX_STORED_OBJECTS).cloned().collect(),
         merged_ids: Vec::new(),
         is_stale: false,
         next_step: String::new(),

@@ -18,8 +18,8 @@ const MAX_SHARED_PROBLEMS: usize = 100;
 pub trait RecoveryEvidence {
     /// Whether the object works or was deleted. An object that is starting does not work yet.
     fn is_working(&self, object: &ProblemObject) -> bool;
-    /// Whether the object no longer exists, or is a claim that was created again after this Unix time.
-    fn was_deleted(&self, object: &ProblemObject, since: i64) -> bool;
+    /// Whether the object is stopped, no longer exists, or is a claim that was created again after this Unix time.
+    fn was_given_up(&self, object: &ProblemObject, since: i64) -> bool;
     /// Whether a node that can report the problem says that it has no result yet.
     fn is_unjudged(&self, problem: &ListedProblem) -> bool;
     /// Returns `None` if the node's agent is too old to tell.
@@ -80,7 +80,7 @@ impl LedgerReport {
                 list.unproven_ids.insert(open.problem.id.clone());
             }
             if open.has_lost_an_object(evidence) {
-                list.deleted_ids.insert(open.problem.id.clone());
+                list.given_up_ids.insert(open.problem.id.clone());
             }
             if !is_absorbed && !open.has_worked && (may_last || open.is_reporter_warming_up(evidence)) {
                 let is_expiring = open.problem.is_expiring || open.is_forgotten_by_reporter();
@@ -99,9 +99,12 @@ impl LedgerReport {
 
 impl OpenProblemReport {
     fn has_lost_an_object(&self, evidence: &impl RecoveryEvidence) -> bool {
-        let ListedProblem { key, affected_objects, since, .. } = &self.problem;
+        let ListedProblem { key, affected_objects, endangered_claims, since, .. } = &self.problem;
         let claims = affected_objects.iter().filter(|object| object.kind == "PersistentVolumeClaim");
-        claims.chain([&key.to_object()]).any(|object| evidence.was_deleted(object, since.unwrap_or_default()))
+        claims
+            .chain(endangered_claims)
+            .chain([&key.to_object()])
+            .any(|object| evidence.was_given_up(object, since.unwrap_or_default()))
     }
 
     /// Only the requests of an application show that it lacks access. A new leader cannot tell a repair from their absence.
@@ -144,7 +147,9 @@ fn affects(problem: &ListedProblem, object: &ProblemObject) -> bool {
 /// Whether a listed problem can have taken the place of an absent problem. For example, a crashing workload joins the
 /// problem of its node when the node fails, and a certificate that expires soon becomes an expired certificate.
 fn absorbs(listed: &ListedProblem, absent: &ListedProblem, list: &ProblemList) -> bool {
-    if listed.merged_ids.contains(&absent.id) {
+    let has_lost_claim =
+        !listed.key.is_reported && absent.endangered_claims.iter().any(|claim| affects(listed, claim));
+    if has_lost_claim || listed.merged_ids.contains(&absent.id) {
         return true;
     }
     let object = absent.key.to_object();

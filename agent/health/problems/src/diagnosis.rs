@@ -8,6 +8,7 @@ pub mod pod;
 
 pub use machine::{MachineCondition, diagnose_fault, machine_conditions};
 
+use agent_socket::ProblemObject;
 use problem_kinds::{ProblemSeverity, Remedy};
 use serde::Serialize;
 
@@ -37,6 +38,8 @@ pub struct Diagnosis {
     /// True if no request has shown the fault of a site for some minutes.
     #[serde(skip)]
     pub(crate) is_stale: bool,
+    #[serde(skip)]
+    pub(crate) endangered_claims: Vec<ProblemObject>,
 }
 
 impl Diagnosis {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use agent_socket::ProblemKey;
+use agent_socket::{ProblemKey, ProblemObject};
 use problem_kinds::{Remedy, RemedyCommand};
 
 use crate::text::{encode_url_component, filtered_page_path};
@@ -58,6 +58,12 @@ impl ObjectKey {
     pub(crate) fn correction_step(&self, instruction: &str) -> Remedy {
         let text = format!("{instruction} in the {} {self}", self.kind);
         Remedy::new().correct_object(text, &self.kind, &self.namespace, &self.name)
+    }
+}
+
+impl From<ObjectKey> for ProblemObject {
+    fn from(ObjectKey { kind, namespace, name }: ObjectKey) -> Self {
+        Self { kind, namespace, name }
     }
 }
 

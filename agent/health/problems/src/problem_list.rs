@@ -6,12 +6,12 @@ use std::time::Duration;
 use agent_socket::{ListedProblem, ProblemKey, ProblemList, ProblemObject};
 use cluster::raft_status::RaftStatus;
 use jiff::Timestamp;
-use problem_kinds::ProblemSeverity;
+use problem_kinds::{ProblemKind, ProblemSeverity};
 use problem_ledger::{LedgerReport, MutedProblems, RecoveryEvidence};
 
 use crate::cluster_cache::ClusterCache;
 use crate::machines::MachineCache;
-use crate::rules::{collect_problems, is_proven_working, was_deleted};
+use crate::rules::{collect_problems, is_proven_working, was_given_up};
 use crate::{ClusterProblem, ObjectKey};
 
 /// Returns the list, and the problems that the rules find now with their details and links.
@@ -76,8 +76,13 @@ impl RecoveryEvidence for CachedEvidence<'_> {
         )
     }
 
-    fn was_deleted(&self, object: &ProblemObject, since: i64) -> bool {
-        was_deleted(&ObjectKey::new(&object.kind, &object.namespace, &object.name), self.cache, since)
+    fn was_given_up(&self, object: &ProblemObject, since: i64) -> bool {
+        let key = ObjectKey::new(&object.kind, &object.namespace, &object.name);
+        let mut silent_sites =
+            self.machines.object_faults().filter(|(_, fault)| fault.is(ProblemKind::ExternalServerSilent));
+        was_given_up(&key, self.cache, since)
+            || silent_sites
+                .any(|(_, fault)| ObjectKey::new(&fault.kind, &fault.namespace, &fault.name) == key)
     }
 
     fn is_unjudged(&self, problem: &ListedProblem) -> bool {
@@ -100,7 +105,6 @@ fn to_listed_problem(problem: &ClusterProblem) -> ListedProblem {
         "" => object.name,
         namespace => format!("{namespace}/{}", object.name),
     });
-    let to_object = |ObjectKey { kind, namespace, name }| ProblemObject { kind, namespace, name };
     ListedProblem {
         id: problem.id,
         key: problem.key,
@@ -108,7 +112,8 @@ fn to_listed_problem(problem: &ClusterProblem) -> ListedProblem {
         headline: problem.headline,
         update_impact: problem.update_impact,
         objects: objects.collect(),
-        affected_objects: problem.affected.into_iter().map(to_object).collect(),
+        affected_objects: problem.affected.into_iter().map(Into::into).collect(),
+        endangered_claims: problem.diagnosis.endangered_claims,
         explanation: problem.diagnosis.explanation,
         next_step: problem.diagnosis.next_step,
         remedy: problem.diagnosis.remedy,

@@ -32,7 +32,7 @@ use crate::rows::PodRow;
 pub use events::EventIndex;
 pub use nodes::needs_stored_volumes;
 pub use pods::explain_pod;
-pub(crate) use recovery::{is_proven_working, was_deleted};
+pub(crate) use recovery::{is_proven_working, was_given_up};
 
 pub const MAX_PROBLEMS: usize = 20;
 

@@ -21,9 +21,9 @@ pub struct ProblemList {
     /// The open problems that the rules do not find, although nothing shows their end. Only the leader's ledger reads them.
     #[serde(skip)]
     pub unproven_ids: BTreeSet<String>,
-    /// The open problems whose object or data was deleted instead of repaired.
+    /// The open problems whose object or data was deleted or stopped instead of repaired.
     #[serde(skip)]
-    pub deleted_ids: BTreeSet<String>,
+    pub given_up_ids: BTreeSet<String>,
 }
 
 /// One cause, with the objects that it affects.
@@ -41,6 +41,9 @@ pub struct ListedProblem {
     pub objects: Vec<String>,
     /// The affected objects with their kinds, also those that `objects` leaves out.
     pub affected_objects: Vec<ProblemObject>,
+    /// Claims that work, but whose data the problem puts at risk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub endangered_claims: Vec<ProblemObject>,
     pub explanation: String,
     /// What the user can do, with commands in backticks.
     pub next_step: String,

@@ -48,8 +48,14 @@ impl NodeStarter<'_> {
             servers.retain(|server| *server != dns_address);
             servers
         };
-        let names =
-            report_outside_names(node(), config.file.clone(), list_servers, metrics.dns.clone(), faults());
+        let names = report_outside_names(
+            node(),
+            config.file.clone(),
+            config.data_dir.clone(),
+            list_servers,
+            metrics.dns.clone(),
+            faults(),
+        );
         spawner.spawn_until_shutdown(names);
         spawner.spawn_until_shutdown(report_agent_restarts(node(), faults()));
         let (proxy, ingress) = (metrics.proxy.clone(), self.progress.ingress.clone());

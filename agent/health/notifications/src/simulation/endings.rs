@@ -124,8 +124,28 @@ fn loss_is_not_sent_as_a_repair() {
     for id in ["Deployment/d/web/Fails", "Node/n/Fails"] {
         let mut cluster = cluster_after(id);
         cluster.evidence.deleted_names.insert("web".to_owned());
-        assert_eq!(cluster.run(60), ["Bramble: ended by a deletion: Fails"]);
+        assert_eq!(cluster.run(60), ["Bramble: ended without a repair: Fails"]);
     }
+}
+
+#[test]
+fn risk_for_data_is_not_resolved_by_the_loss_of_that_data() {
+    let (mut cluster, lost_node) = (SimulatedCluster::new(), listed_problem("Node/n/Lost"));
+    let endangered_claims = lost_node.affected_objects[1..].to_vec();
+    let risk = ListedProblem {
+        id: "risk".into(),
+        headline: "Risk".into(),
+        endangered_claims,
+        ..ListedProblem::default()
+    };
+    for (problem, title) in [(risk, "Bramble: Risk"), (lost_node, "Bramble: Lost")] {
+        cluster.list.problems = vec![problem];
+        assert_eq!(cluster.run(60), [title]);
+    }
+    cluster.list.problems.clear();
+    cluster.evidence.deleted_names.insert("web".to_owned());
+    assert_eq!(cluster.run(60), ["Bramble: 2 problems ended"]);
+    assert!(!cluster.received[2].body(1000).contains("Resolved"));
 }
 
 #[test]

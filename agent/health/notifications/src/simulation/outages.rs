@@ -56,6 +56,28 @@ fn mute_of_a_risk_does_not_cover_its_outage() {
     }
 }
 
+#[test]
+fn outage_that_comes_and_goes_is_sent_although_it_is_advice_in_between() {
+    let mut cluster = SimulatedCluster::new();
+    for (severity, minutes) in [(Advice, 5), (Down, 1)].repeat(7) {
+        cluster.set_severities(&[(1, severity)].into());
+        cluster.run(minutes);
+    }
+    assert_eq!(cluster.received[0].severity, Some(Down));
+}
+
+#[test]
+fn outage_is_sent_again_after_it_was_a_part_of_merged_advice() {
+    let mut cluster = SimulatedCluster::new();
+    cluster.set_severities(&[(2, Down)].into());
+    cluster.run(5);
+    cluster.set_severities(&[(1, Advice)].into());
+    cluster.list.problems[0].merged_ids = vec!["app2".to_owned()];
+    assert_eq!(cluster.run(30), ["Bramble: no longer urgent: app2"]);
+    cluster.set_severities(&[(2, Down)].into());
+    assert_eq!(cluster.run(3), ["Bramble: app2"]);
+}
+
 /// What the owner concludes from the texts of the messages.
 #[derive(Default)]
 struct OwnerKnowledge {

@@ -8,7 +8,7 @@ use super::jobs::has_cron_job_succeeded;
 use super::pods::find_recent_crash;
 use crate::cluster_cache::{ClusterCache, RowCache};
 use crate::object_key::ObjectKey;
-use crate::rows::{JobState, PodRow, ReplicatedWorkload, RolloutState, TableRow};
+use crate::rows::{JobState, PodRow, ReplicatedWorkload, RolloutState, ServiceRow, TableRow};
 
 /// Whether the objects of the API show that an object works, or that its owner has stopped or deleted it. It is true for
 /// kinds that only the nodes can judge.
@@ -59,18 +59,24 @@ pub fn is_proven_working(object: &ObjectKey, cache: &ClusterCache, now: Timestam
     }
 }
 
-/// It is false for kinds that nodes do not watch. `since` is a Unix time. A claim that was created later has other data.
-pub fn was_deleted(object: &ObjectKey, cache: &ClusterCache, since: i64) -> bool {
+/// Whether an object was deleted or stopped. It is false for kinds that nodes do not watch.
+/// `since` is a Unix time. A claim that was created later has other data.
+pub fn was_given_up(object: &ObjectKey, cache: &ClusterCache, since: i64) -> bool {
+    let is_stopped =
+        |service: &ServiceRow| cache.workloads_of_service(service).any(|row| row.desired_replicas == 0);
     match object.kind.as_str() {
         "Node" => is_deleted_or(&cache.nodes, object, |_| false),
         "Pod" => is_deleted_or(&cache.pods, object, |_| false),
-        "Deployment" => is_deleted_or(&cache.deployments, object, |_| false),
-        "StatefulSet" => is_deleted_or(&cache.stateful_sets, object, |_| false),
+        "Deployment" => is_deleted_or(&cache.deployments, object, |row| row.0.desired_replicas == 0),
+        "StatefulSet" => is_deleted_or(&cache.stateful_sets, object, |row| row.0.desired_replicas == 0),
         "DaemonSet" => is_deleted_or(&cache.daemon_sets, object, |_| false),
-        "Job" => is_deleted_or(&cache.jobs, object, |_| false),
-        "CronJob" => is_deleted_or(&cache.cron_jobs, object, |_| false),
-        "Service" => is_deleted_or(&cache.services, object, |_| false),
-        "Ingress" => is_deleted_or(&cache.ingresses, object, |_| false),
+        "Job" => is_deleted_or(&cache.jobs, object, |job| job.progress.state == JobState::Suspended),
+        "CronJob" => is_deleted_or(&cache.cron_jobs, object, |row| row.is_suspended),
+        "Service" => is_deleted_or(&cache.services, object, is_stopped),
+        "Ingress" => is_deleted_or(&cache.ingresses, object, |ingress| {
+            let names = ingress.backends.iter().map(|backend| &backend.service_name);
+            names.filter_map(|name| cache.services.get(&ingress.namespace, name)).any(is_stopped)
+        }),
         "HTTPRoute" => is_deleted_or(&cache.http_routes, object, |_| false),
         "PersistentVolumeClaim" => is_deleted_or(&cache.claims, object, |claim| {
             claim.creation_timestamp.0.is_some_and(|time| time.as_second() > since)

@@ -89,6 +89,10 @@ pub(super) fn add_unprotected_volumes(problems: &mut ProblemCollector, sources: 
         [name] => format!("The volume {name} has no copy and no backup"),
         _ => format!("{} volumes have no copy and no backup", names.len()),
     };
-    let diagnosis = Diagnosis::new(explanation, remedy).with_headline(headline);
+    let to_object = |claim: &&ClaimRow| ObjectKey::claim(&claim.namespace, &claim.name).into();
+    let diagnosis = Diagnosis {
+        endangered_claims: claims.iter().map(to_object).collect(),
+        ..Diagnosis::new(explanation, remedy).with_headline(headline)
+    };
     problems.add_harmless_problem(ProblemKind::VolumesUnprotected, ObjectKey::default(), diagnosis);
 }

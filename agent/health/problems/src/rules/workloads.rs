@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api_client::selector::contains_labels;
 use problem_kinds::{ProblemKind, ProblemSeverity, Remedy};
 
 use super::delays::{error_delay, exhaustion_quiet_time, slow_start_delay, start_delay};
@@ -10,6 +11,7 @@ use super::pods::{
     may_be_starting,
 };
 use super::{ProblemSources, add_pod_with_workload};
+use crate::cluster_cache::ClusterCache;
 use crate::collector::ProblemCollector;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::objects::{diagnose_failed_creation, diagnose_without_cause};
@@ -87,6 +89,11 @@ fn add_failing_pods(problems: &mut ProblemCollector, workload: &ObjectKey, sourc
             pods.iter().filter(|pod| pod.is_active() && !pod.is_ready && !pod.is_terminating());
         let diagnosis = if !is_stalled && is_starting(pod) && unready_pods.all(is_starting) {
             describe_late_start(diagnosis, workload)
+        } else if is_ended_task(pod, workload, cache) {
+            diagnosis
+                .with_headline(format!("The pod {workload} has ended with an error"))
+                .with_severity(ProblemSeverity::Advice)
+                .with_later_steps(replacement_steps(pod, workload))
         } else if is_repeating_worker(pod, workload, sources) {
             diagnosis
                 .with_headline(format!("{workload} keeps ending without an error"))
@@ -101,6 +108,18 @@ fn add_failing_pods(problems: &mut ProblemCollector, workload: &ObjectKey, sourc
             problems.add_problem_with_key(workload.problem_key(ProblemKind::PodsFail), pod.key(), diagnosis);
         problems.add_unnamed_object(cause, workload.clone());
     }
+}
+
+/// Whether a pod without an owner and without a Service has ended for good, as the pod of a debugging session does.
+fn is_ended_task(pod: &PodRow, workload: &ObjectKey, cache: &ClusterCache) -> bool {
+    let mut services = cache
+        .services
+        .rows()
+        .filter(|service| service.namespace == pod.namespace && service.selector.is_some());
+    *workload == pod.key()
+        && pod.phase == "Failed"
+        && pod.status == "Error"
+        && !services.any(|service| contains_labels(service.selector.as_ref(), pod.labels.as_ref()))
 }
 
 /// Whether a pod without a Service only ends and restarts, as the workers of queues do by design.

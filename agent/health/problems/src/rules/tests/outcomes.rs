@@ -150,12 +150,13 @@ fn workload_that_is_scaled_to_zero_is_no_problem() {
 }
 
 #[test]
-fn failed_job_is_advice_after_a_later_job_has_succeeded() {
+fn failed_job_is_advice_after_its_repetition_has_succeeded() {
     let mut cluster = ClusterFixture::new();
     let job = |minutes, end| {
         created(minutes, json!({ "status": { "conditions": [{ "type": end, "status": "True" }] } }))
     };
     cluster.put::<JobRow>("import", job(20, "Failed"));
+    cluster.put::<JobRow>("export", job(5, "Complete"));
     for (minutes, severity) in [(30, ProblemSeverity::AtRisk), (10, ProblemSeverity::Advice)] {
         cluster.put::<JobRow>("import-2", job(minutes, "Complete"));
         assert_eq!(cluster.problems()[0].severity, severity);

@@ -84,3 +84,33 @@ fn pods_that_cannot_look_up_their_registry_join_the_problem_of_the_name_server()
         assert_eq!(cluster.ids().len(), problem_count, "{detail}");
     }
 }
+
+#[test]
+fn ended_pod_without_an_owner_is_an_outage_only_if_a_service_selects_it() {
+    let mut pod = pod_with_state("Failed", json!({ "terminated": { "exitCode": 1, "reason": "Error" } }));
+    pod["metadata"]["ownerReferences"] = json!([]);
+    for (mut cluster, severity) in
+        [(ClusterFixture::new(), Advice), (ClusterFixture::with_application(), Down)]
+    {
+        cluster.put::<PodRow>("debug", pod.clone());
+        assert_eq!(cluster.problems()[0].severity, severity);
+    }
+}
+
+#[test]
+fn workload_that_is_scaled_to_zero_was_given_up_with_its_service_and_its_site() {
+    let mut cluster = ClusterFixture::with_application();
+    cluster.cache.ingresses.apply_event(ObjectEvent::InitDone);
+    let site =
+        json!({ "spec": { "defaultBackend": { "service": { "name": "web", "port": { "number": 80 } } } } });
+    cluster.put::<IngressRow>("site", site);
+    for replicas in [1, 0] {
+        let spec =
+            json!({ "replicas": replicas, "template": { "metadata": { "labels": { "app": "app" } } } });
+        cluster.put::<DeploymentRow>("app", json!({ "spec": spec }));
+        for (kind, name) in [("Deployment", "app"), ("Service", "web"), ("Ingress", "site")] {
+            let object = ObjectKey::new(kind, "default", name);
+            assert_eq!(was_given_up(&object, &cluster.cache, 0), replicas == 0, "{kind}");
+        }
+    }
+}

@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::Service;
 use parking_lot::Mutex;
 use problem_kinds::{ObjectFault, PageSighting, ProblemKind, scale_problem_delay};
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use self::fault_texts::{describe_failed_page, describe_failed_requests, find_service, new_route_fault};
@@ -90,6 +91,7 @@ impl SuspectRoute {
         };
         if matches!(history.last_failure?, RequestResult::Unanswered(_))
             && backend.is_some_and(|backend| backend.external_host().is_some())
+            && !history.is_machine_awake
         {
             let fault = new_route_fault(ProblemKind::ExternalServerSilent, route);
             return Some(fault.with_explanation("The machine behind the site does not answer."));
@@ -371,11 +373,22 @@ impl RequestHandler {
         let timed_out = Some(RequestResult::Unanswered(StatusCode::GATEWAY_TIMEOUT.as_u16()));
         let result =
             timeout(PROBE_TIMEOUT, self.request_start_page(&route, &host)).await.unwrap_or(timed_out);
+        let is_machine_awake = matches!(result, Some(RequestResult::Unanswered(_)))
+            && timeout(PROBE_TIMEOUT, self.is_external_machine_awake(&route)).await == Ok(true);
         let mut suspects = self.outcomes.suspects.lock();
         let suspect = suspects.iter_mut().find(|known| known.is_for(&route));
         if let Some((history, result)) = suspect.and_then(|suspect| suspect.history.as_mut()).zip(result) {
+            history.is_machine_awake = is_machine_awake;
             history.record_probe(result);
         }
+    }
+
+    async fn is_external_machine_awake(&self, route: &Route) -> bool {
+        let Some(backend) = running_backend(route).filter(|backend| backend.external_host().is_some()) else {
+            return false;
+        };
+        let connection = TcpStream::connect(&self.backend_endpoints(backend).await[..]).await;
+        connection.err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     }
 
     async fn request_start_page(&self, route: &Route, host: &str) -> Option<RequestResult> {

@@ -47,6 +47,8 @@ pub(super) struct RequestHistory {
     pub last_failure: Option<RequestResult>,
     /// Only then does a successful probe show a recovery.
     pub has_probe_failed: bool,
+    /// True if the machine behind an ExternalName has accepted or refused the last connection of the probe.
+    pub is_machine_awake: bool,
     /// One bit for each of the last requests, which is set for a failure.
     recent_failures: u16,
     /// Hashes, because paths can be secret.
