@@ -33,9 +33,9 @@ use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_n
 use bramble_control_plane::peers::join_client::JoinClient;
 use bramble_control_plane::peers::outdated_agents::ensure_members_are_supported;
 use bramble_control_plane::recovery::damaged_replica;
-use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use bramble_control_plane::state::system_clock;
-use cluster::join::{self, ClusterSettings, JoinToken};
+use cluster::join::{self, ClusterNetworks, JoinToken};
+use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey};
 use parking_lot::RwLock;
 use problem_kinds::NodeFault;
@@ -44,9 +44,9 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::config::AgentConfig;
-use crate::networking::node_address::{self, CableReturnTimer, CableStatus};
 use crate::node::running_node::{NodeStartConfig, RunningNode};
 use crate::ports::listeners::NodeListeners;
+use node_address::{CableReturnTimer, CableStatus};
 
 /// Where Helm and other clients look for a kubeconfig if root runs them.
 const ROOT_KUBECONFIG: &str = "/root/.kube/config";
@@ -206,7 +206,7 @@ impl NodeAgent {
 
     async fn read_cable_status(&self) -> CableStatus {
         let Some(node) = self.running_node() else { return CableStatus::NotNeeded };
-        node_address::read_cable_status(&self.config, &node.state, &node.roster.get()).await
+        node_address::read_cable_status(self.config.address, &node.state, &node.roster.get()).await
     }
 
     async fn start_or_restart_node(&self, has_stable_cable: bool) -> Result<()> {
@@ -227,16 +227,16 @@ impl NodeAgent {
             ensure_members_are_supported(&self.files, &state, self.config.kubelet_port).await?;
         }
         let mut state = add_configured_ipv6_ranges(&self.config.cluster_settings()?, &self.files, state)?;
-        if let Some(address) = node_address::find_unfixed_tunnel_address(&self.config, &state).await {
+        if let Some(address) = node_address::find_unfixed_tunnel_address(self.config.address, &state).await {
             let updated_state = self.files.update_state(|state| state.fixed_address = Some(address))?;
             state = updated_state.context("node.json no longer exists")?;
         }
-        let mut new_address = node_address::changed_address(&self.config, &state).await;
+        let mut new_address = node_address::changed_address(self.config.address, &state).await;
         let running_node = self.running_node();
         // A node that is not running yet takes its cable at once, because the change interrupts nothing.
         if (has_stable_cable || running_node.is_none())
             && let CableStatus::Connected(cable) =
-                node_address::read_cable_status(&self.config, &state, &state.members).await
+                node_address::read_cable_status(self.config.address, &state, &state.members).await
         {
             new_address = Some(cable.address);
         }
@@ -360,7 +360,8 @@ impl NodeAgent {
         floating_address::ensure_addresses_are_free(address, &options.cluster_address.into_iter().collect())
             .await
             .context("--cluster-address")?;
-        let fixed_address = options.address.map(|address| node_address::fix_address(&self.config, address));
+        let fixed_address =
+            options.address.map(|address| node_address::fix_address(self.config.address, address));
         let settings = self.choose_cluster_settings(&options, progress).await?;
         self.delete_cluster_files()?;
         let result = self.bootstrap_cluster(address, fixed_address, settings, ports).await;
@@ -410,7 +411,7 @@ impl NodeAgent {
         &self,
         options: &EnableMasterRequest,
         progress: &ProgressReporter,
-    ) -> Result<ClusterSettings> {
+    ) -> Result<ClusterNetworks> {
         let mut config = AgentConfig::clone(&self.config);
         if let Some(cluster_cidr) = &options.cluster_cidr {
             config.cluster_cidr = cluster_cidr.parse().context("--cluster-cidr")?;
@@ -425,7 +426,7 @@ impl NodeAgent {
         let result = configured_settings.clone().avoid_overlap(&network::connected_networks().await?);
         let settings = result.context("set cluster_cidr and service_cidr in /etc/bramble/config.toml")?;
         if settings != configured_settings {
-            let ClusterSettings { cluster_cidr, service_cidr, .. } = &settings;
+            let ClusterNetworks { cluster_cidr, service_cidr, .. } = &settings;
             progress.report(format!(
                 "Pods get addresses of {cluster_cidr}, services of {service_cidr}, because a network of this node uses the default ranges"
             ));
@@ -437,7 +438,7 @@ impl NodeAgent {
         &self,
         address: IpAddr,
         fixed_address: Option<FixedAddress>,
-        settings: ClusterSettings,
+        settings: ClusterNetworks,
         ports: NodeListeners,
     ) -> Result<RunningNode> {
         let config = NewClusterConfig {
@@ -499,7 +500,8 @@ impl NodeAgent {
         join_client.verify_server(&token).await?;
         progress.report(format!("Verified the Kubernetes master at {}", options.master));
         let (address, fixed_address) =
-            node_address::address_for_join(&self.config, options.address, join_client.local_address).await?;
+            node_address::address_for_join(self.config.address, options.address, join_client.local_address)
+                .await?;
         let key = pki::generate_private_key()?;
         let request = join::JoinRequest {
             token: token.id.clone(),

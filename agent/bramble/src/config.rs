@@ -15,7 +15,7 @@ use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::recovery::state_copies::StateCopiesConfig;
 use bramble_control_plane::settings::ControlPlaneSettings;
 use cluster::address_ranges::{DualStackCidr, Ipv6RangesError};
-use cluster::join::{ClusterSettings, JoinToken};
+use cluster::join::{ClusterNetworks, JoinToken};
 use serde::Deserialize;
 
 use crate::config::dns_settings::DnsSettings;
@@ -133,7 +133,7 @@ pub struct ImageRegistryConfig {
 
 impl Default for AgentConfig {
     fn default() -> Self {
-        let settings = ClusterSettings::default();
+        let settings = ClusterNetworks::default();
         Self {
             node_name: String::new(),
             address: None,
@@ -260,8 +260,8 @@ impl AgentConfig {
     }
 
     /// The settings that all nodes of a new cluster share.
-    pub fn cluster_settings(&self) -> Result<ClusterSettings, Ipv6RangesError> {
-        ClusterSettings::new(self.cluster_cidr, self.service_cidr, self.domain.clone())
+    pub fn cluster_settings(&self) -> Result<ClusterNetworks, Ipv6RangesError> {
+        ClusterNetworks::new(self.cluster_cidr, self.service_cidr, self.domain.clone())
     }
 
     pub fn addon_settings(&self) -> manifests::AddonSettings {

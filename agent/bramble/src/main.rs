@@ -14,7 +14,6 @@ mod config;
 mod in_process_tests;
 mod maintenance;
 mod manifest_checker;
-mod names;
 mod networking;
 mod node;
 mod ports;

@@ -17,12 +17,11 @@ use bramble_control_plane::membership::api::{self, MemberUpdate};
 use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
 use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::options::ControlPlaneOptions;
-use bramble_control_plane::state::node_files::NodeFiles;
 use bramble_control_plane::{ControlPlane, ControlPlaneConfig};
+use cluster::node_files::NodeFiles;
 use tokio::net::TcpListener;
 
 use crate::config::AgentConfig;
-use crate::networking::node_address;
 use crate::ports::listeners;
 use crate::process;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use backhand::{FilesystemReader, InnerNode};
-use card_settings::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError, NodeSettings};
+use card_settings::{CardNodeSettings, HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError};
 use ring::rand::SecureRandom;
 use toml_edit::DocumentMut;
 
@@ -101,7 +101,7 @@ fn read_settings_text(boot: &BootPartition<'_>) -> Result<String> {
 }
 
 /// Returns the valid settings of a card's `bramble.toml`, completed from the defaults of its image.
-pub(crate) fn read_effective_settings(card: &File) -> Result<NodeSettings> {
+pub(crate) fn read_effective_settings(card: &File) -> Result<CardNodeSettings> {
     let parse = |text: &str| card_settings::parse_settings(text, &|_| true).settings;
     let text = read_settings_text(&BootPartition::open(card)?)?;
     Ok(parse(&text).with_defaults(parse(&read_default_settings_text(card).unwrap_or_default())))

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use card_settings::{NodeSettings, validate_ssh_key};
+use card_settings::{CardNodeSettings, validate_ssh_key};
 use nix::unistd::User;
 
 /// Reads files such as `id_ed25519.pub`, each with one or more keys.
@@ -55,7 +55,7 @@ pub(super) fn find_own_keys(home: &Path) -> (Vec<String>, Vec<String>) {
 }
 
 /// Returns the warning for a card without an SSH key.
-pub(super) fn describe_missing_access(settings: &NodeSettings) -> Option<String> {
+pub(super) fn describe_missing_access(settings: &CardNodeSettings) -> Option<String> {
     let consequence = if settings.console == Some(false) {
         "and has console = false, so no login is possible"
     } else {

@@ -10,13 +10,12 @@ use std::process::ExitCode;
 
 use agent_socket::{
     AGENT_SOCKET, CommandErrorCode, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
-    JoinTokenRequest, command_as_root, is_in_sudo_path,
+    JoinTokenRequest, KeyCommand, command_as_root, is_in_sudo_path,
 };
 use anyhow::{Result, bail};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
-use cluster::key_command::KeyCommand;
 use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};

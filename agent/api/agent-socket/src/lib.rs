@@ -34,6 +34,7 @@ pub use messages::backup_contents::{
 };
 pub use messages::catch_up::{CatchUpReport, CatchUpRequest, PartProgress};
 pub use messages::image::{ImageCommand, ImageQuery, NodeImage};
+pub use messages::key_command::KeyCommand;
 pub use messages::node::{
     AdministratorAccessRequest, AgentInfo, AgentRole, DisableNodeRequest, EnableMasterRequest,
     EnableWorkerRequest, InfoQuery, JoinTokenRequest, KubeconfigRequest, LoadImagesRequest, PodPathQuery,
@@ -44,6 +45,7 @@ pub use messages::pod_path::{PodPath, PodPathProbe, PodPathResult, PodTransport}
 pub use messages::problem::{
     HistoryEntry, HistoryEntryKind, ListedProblem, MuteRequest, ProblemKey, ProblemList, ProblemObject,
 };
+pub use messages::range_change::RangeChange;
 pub use messages::service::{ServiceEndpoint, ServiceListener};
 pub use messages::volume::{
     ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, VolumeCopySummary,

@@ -1,7 +1,6 @@
 //! The route and the response of each request.
 
-use cluster::key_command::KeyCommand;
-use cluster::range_change::RangeChange;
+use crate::{KeyCommand, RangeChange};
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

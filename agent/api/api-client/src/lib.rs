@@ -33,6 +33,7 @@ pub use client::ApiClient;
 pub use compile_once::compile_json_code;
 pub use error::ApiError;
 pub use events::api_event::{ApiEvent, object_reference};
+pub use events::node_recorder::NodeEventRecorder;
 pub use events::recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use kubeconfig::{KubeconfigError, client_from_kubeconfig};

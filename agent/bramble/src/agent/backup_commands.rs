@@ -21,14 +21,13 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
 use bramble_control_plane::recovery::local_state::LocalStateReader;
 use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
-use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
+use cluster::node_files::NodeMembershipState;
 use local_volumes::VolumeDirectories;
 use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
 use crate::maintenance::backups::{node_data_sources, restic_host};
-use crate::networking::node_address;
 use crate::ports::listeners::NodeListeners;
 
 const HAS_LEADER: &str =
@@ -209,7 +208,8 @@ impl NodeAgent {
             name,
             key: cluster::pki::generate_private_key()?,
             address,
-            fixed_address: requested_address.map(|address| node_address::fix_address(&self.config, address)),
+            fixed_address: requested_address
+                .map(|address| node_address::fix_address(self.config.address, address)),
             api_port: self.config.api_port,
             pod_cidr: None,
             replaced_nodes,

@@ -7,17 +7,16 @@ use agent_socket::{DisableNodeRequest, ProgressReporter};
 use anyhow::{Context, Result, anyhow, bail};
 use bramble_control_plane::recovery::ended_cluster::EndedClusterBackup;
 use bramble_control_plane::recovery::state_copies;
-use bramble_control_plane::state::node_files::NodeMembershipState;
+use cluster::node_files::NodeMembershipState;
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
-use crate::names::node_resolver;
-use crate::networking::floating_addresses::NodeDeparture;
 use crate::networking::forwarder_process;
 use crate::networking::service_connections;
 use crate::networking::sites::ingress_supervisor::remove_ingress;
 use crate::node::cluster_images;
 use crate::node::running_node::RunningNode;
+use floating_address::NodeDeparture;
 
 /// How long `disable-node --force` waits for the cluster to remove the node.
 const FORCED_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,7 +171,7 @@ impl NodeAgent {
         if let Err(error) = remove_network.await {
             report(format!("The pod network could not be removed completely ({error}); a reboot removes it"));
         }
-        if let Err(error) = node_resolver::restore_resolv_conf() {
+        if let Err(error) = dns::node::resolver::restore_resolv_conf() {
             let error = format_args!("{error:#}");
             tracing::warn!(%error, "cannot remove the agent from the name servers of this node");
         }

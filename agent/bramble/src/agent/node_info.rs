@@ -5,13 +5,13 @@ use anyhow::Result;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
-use bramble_control_plane::state::node_files::NodeMembershipState;
+use cluster::node_files::NodeMembershipState;
 use data_disk::UnsuitableFileSystem;
 use problem_kinds::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 
 use super::NodeAgent;
-use crate::networking::node_address::own_address;
 use crate::node::running_node::RunningNode;
+use node_address::own_address;
 
 impl NodeAgent {
     /// Executes `kube-config info`.

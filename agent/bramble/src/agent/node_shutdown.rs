@@ -16,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::NodeAgent;
-use crate::networking::floating_addresses::NodeDeparture;
+use floating_address::NodeDeparture;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster without a leader must not hold up the reboot.

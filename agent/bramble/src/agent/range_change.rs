@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
-use agent_socket::ProgressReporter;
+use agent_socket::{ProgressReporter, RangeChange};
 use anyhow::{Context, Result};
-use bramble_control_plane::state::node_files::NodeMembershipState;
-use cluster::join::ClusterSettings;
-use cluster::range_change::RangeChange;
+use cluster::join::ClusterNetworks;
+use cluster::node_files::NodeMembershipState;
 use problem_kinds::{FaultImpact, NodeFault, ProblemKind};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
-use crate::networking::node_address::is_address_in_ranges;
+use node_address::is_address_in_ranges;
 
 /// The leader writes each Service separately, which takes minutes for thousands of Services on a slow card.
 const RENUMBERING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -96,7 +95,7 @@ impl NodeAgent {
 
     /// Stops the node as for a reboot, because pods have the old addresses on their interfaces and in their environment.
     /// `node.json` is written last, so that the next agent repeats an interrupted change.
-    pub(super) async fn stop_for_new_ranges(&self, new: &ClusterSettings) -> Result<()> {
+    pub(super) async fn stop_for_new_ranges(&self, new: &ClusterNetworks) -> Result<()> {
         self.stop_pods_gracefully().await;
         if let Some(node) = self.replace_status(AgentStatus::default()).running_node {
             node.stop().await;
@@ -121,7 +120,7 @@ impl NodeAgent {
     }
 }
 
-fn describe_ranges(settings: &ClusterSettings) -> String {
+fn describe_ranges(settings: &ClusterNetworks) -> String {
     format!("Pods get addresses of {}, services of {}", settings.cluster_cidr, settings.service_cidr)
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bramble_control_plane::recovery::offline_replica::export_offline_replica;
-use bramble_control_plane::state::node_files::NodeFiles;
+use cluster::node_files::NodeFiles;
 use compatibility::recorded_interfaces;
 use store::{KeyspaceSnapshot, Kv};
 

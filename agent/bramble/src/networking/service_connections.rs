@@ -15,7 +15,7 @@ use proxy::{
 };
 
 use crate::config::AgentConfig;
-use crate::networking::pod_network::NodePodNetwork;
+use pod_network::NodePodNetwork;
 
 /// How the pods of this node connect to services.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use api_client::ApiClient;
+use api_client::{ApiClient, NodeEventRecorder};
 use axum::extract::Request;
 use axum::middleware::map_request;
 use bramble_control_plane::ControlPlane;
@@ -17,7 +17,7 @@ use bramble_control_plane::peers::http_port::{HttpClient, HttpPort};
 use bramble_control_plane::peers::image_node_stream::{ImageNodeTransport, serve_image_streams};
 use bramble_control_plane::peers::member_client::MemberClient;
 use bramble_control_plane::peers::member_stream::MemberStreamHandlers;
-use bramble_control_plane::state::member_roster::MemberRoster;
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
 use registry::{
     BlobStore, ImageRegistry, NodeContent, PeerLayers, REGISTRY_PORT, RegistryConnection, RegistrySettings,
@@ -30,7 +30,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::events::NodeEventRecorder;
 use crate::ports::listeners::listen_on_all_addresses;
 use crate::ports::visitors::VisitorCheck;
 

@@ -8,7 +8,7 @@ use kubelet::NodeRegistration;
 use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::{Notify, watch};
 
-use crate::networking::pod_network::NodePodNetwork;
+use pod_network::NodePodNetwork;
 
 pub async fn follow_node_deletion(
     mut registration: watch::Receiver<NodeRegistration>,

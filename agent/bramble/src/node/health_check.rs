@@ -24,8 +24,8 @@ use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::networking::node_address::missing_address_fault;
-use crate::networking::pod_network::NodePodNetwork;
+use node_address::missing_address_fault;
+use pod_network::NodePodNetwork;
 
 /// How long the leader may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);

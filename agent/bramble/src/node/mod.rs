@@ -4,8 +4,6 @@ pub(crate) mod catch_up;
 pub(crate) mod cluster_images;
 pub(crate) mod deleted_node;
 pub(crate) mod drain;
-pub(crate) mod events;
 pub(crate) mod health_check;
-pub(crate) mod manifest_directory;
 pub(crate) mod running_node;
 pub mod volume_copies;

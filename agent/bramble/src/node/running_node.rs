@@ -16,10 +16,10 @@ use axum::body::Body;
 use bramble_control_plane::health::membership_loss::MembershipStatus;
 use bramble_control_plane::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
-use bramble_control_plane::state::member_roster::MemberRoster;
-use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
-use cluster::join::ClusterSettings;
+use cluster::join::ClusterNetworks;
+use cluster::member_roster::MemberRoster;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use cluster::raft_status::RaftStatus;
 use home_network::HomeNetwork;
 use http::{Request, StatusCode};
@@ -36,19 +36,18 @@ use crate::maintenance::certificates::start_site_certificates;
 use crate::maintenance::kubeconfig_expiry::start_kubeconfig_expiry_check;
 use crate::maintenance::settings::settings_report_router;
 use crate::maintenance::volume_secrets::start_volume_secrets;
-use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
-use crate::networking::node_address::is_address_in_ranges;
-use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::service_connections::ServiceConnections;
 use crate::networking::sites::ingress_supervisor::IngressSupervisor;
-use crate::networking::start_gate;
 use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 use crate::ports::visitors::VisitorCheck;
+use floating_address::{FloatingAddresses, NodeDeparture};
+use node_address::is_address_in_ranges;
 use peer_probes::PodPathProber;
+use pod_network::NodePodNetwork;
 use problem_service::LedgerService;
 use problem_service::OwnOutageReport;
 
@@ -65,7 +64,7 @@ pub struct RunningNode {
     /// True if the node has started without a pod network, because its address is in the cluster's ranges.
     pub is_address_in_ranges: bool,
     /// Set when the cluster has other address ranges than `state`.
-    pub new_ranges: Arc<OnceLock<ClusterSettings>>,
+    pub new_ranges: Arc<OnceLock<ClusterNetworks>>,
     /// The local replica of the cluster's state.
     pub store: Store,
     /// The state of Raft as far as this node knows it.
@@ -153,7 +152,7 @@ impl RunningNode {
             home_network,
         };
 
-        starter.spawner.faults.record(start_gate::starting_fault());
+        starter.spawner.faults.record(pod_network::starting_fault());
         starter.start_member_files();
         starter.start_member_discovery();
         let raft_status = starter.start_raft_status_monitor();

@@ -11,7 +11,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use bramble_control_plane::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
 use bramble_control_plane::peers::client_identity::{TlsClientIdentity, accept_tls, identify_client};
-use bramble_control_plane::state::member_roster::MemberRoster;
+use cluster::member_roster::MemberRoster;
 use cluster::pki::MASTERS_GROUP;
 use http::{Method, StatusCode, header};
 use hyper::body::Incoming;

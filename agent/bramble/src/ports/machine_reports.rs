@@ -92,9 +92,9 @@ mod tests {
 
     use api_client::ApiClient;
     use bramble_control_plane::keys::node_tls::{NodeCredentials, NodeTls};
-    use bramble_control_plane::state::member_roster::MemberRoster;
     use bytes::Bytes;
     use cluster::key_sync::NodeCertificates;
+    use cluster::member_roster::MemberRoster;
     use cluster::members::ClusterMember;
     use cluster::pki::{self, CertificateAuthority};
     use http::{Request, Response};

@@ -185,7 +185,7 @@ mod tests {
     const SSH_KEY: &str =
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop";
 
-    fn import_file(name: &'static str, text: &str) -> (crate::NodeSettings, Vec<String>) {
+    fn import_file(name: &'static str, text: &str) -> (crate::CardNodeSettings, Vec<String>) {
         let zone = |zone: &str| zone == "Europe/Helsinki";
         let imager_settings = import_imager_settings(&[(name, text.to_owned())], &zone);
         let parsed_settings = parse_settings(&imager_settings.settings, &zone);
@@ -193,7 +193,7 @@ mod tests {
         (parsed_settings.settings, imager_settings.skipped)
     }
 
-    fn assert_imported_settings(settings: &crate::NodeSettings) {
+    fn assert_imported_settings(settings: &crate::CardNodeSettings) {
         assert_eq!(settings.hostname.as_deref(), Some("pi-kitchen"));
         assert_eq!(settings.timezone.as_deref(), Some("Europe/Helsinki"));
         assert_eq!(settings.ssh_keys, [SSH_KEY]);

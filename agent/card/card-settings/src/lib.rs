@@ -42,7 +42,7 @@ pub const MAX_SETTINGS_FILE_SIZE: u64 = 64 * 1024;
 
 /// The settings of a `bramble.toml`. What the file does not set is `None` or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeSettings {
+pub struct CardNodeSettings {
     pub hostname: Option<String>,
     pub role: Option<NodeRole>,
     /// The join token of a worker, as `kube-config enable-master` prints it.
@@ -87,7 +87,7 @@ pub const FIRST_BOOT_FILES: [&str; 8] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedSettings {
     /// The settings are incomplete if there are `problems`.
-    pub settings: NodeSettings,
+    pub settings: CardNodeSettings,
     /// All problems of the file, sorted by line.
     pub problems: Vec<SettingsProblem>,
     /// Byte ranges of passwords and other secrets in the text, quotes included.
@@ -134,8 +134,8 @@ fn read_settings(
     diagnostics: &mut Diagnostics<'_>,
     mut root: TableReader<'_, '_>,
     is_time_zone: &dyn Fn(&str) -> bool,
-) -> NodeSettings {
-    let mut settings = NodeSettings {
+) -> CardNodeSettings {
+    let mut settings = CardNodeSettings {
         hostname: root.read_string(diagnostics, "hostname").and_then(|name| read_hostname(diagnostics, name)),
         timezone: root
             .read_string(diagnostics, "timezone")
@@ -145,7 +145,7 @@ fn read_settings(
             .read_string(diagnostics, "update_index")
             .and_then(|location| read_update_index(diagnostics, location)),
         update_check: root.read_bool(diagnostics, "update_check").map(|setting| setting.value),
-        ..NodeSettings::default()
+        ..CardNodeSettings::default()
     };
     let role = root.read_string(diagnostics, "role").filter(|role| !role.value.trim().is_empty());
     settings.role = role.as_ref().and_then(|role| match role.value.parse::<NodeRole>() {
@@ -201,7 +201,7 @@ fn read_settings(
     settings
 }
 
-impl NodeSettings {
+impl CardNodeSettings {
     /// Fills in `defaults` for what is not set. Labels and registries are merged.
     #[must_use]
     pub fn with_defaults(self, defaults: Self) -> Self {

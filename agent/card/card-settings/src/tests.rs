@@ -22,7 +22,10 @@ fn problem_messages(text: &str) -> Vec<String> {
 #[test]
 fn unchanged_template_sets_nothing() {
     let parsed_settings = parse_text(SETTINGS_TEMPLATE);
-    assert_eq!((parsed_settings.problems, parsed_settings.settings), (Vec::new(), NodeSettings::default()));
+    assert_eq!(
+        (parsed_settings.problems, parsed_settings.settings),
+        (Vec::new(), CardNodeSettings::default())
+    );
 }
 
 #[test]

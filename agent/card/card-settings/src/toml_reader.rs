@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::text_decoding::is_typographic;
-use crate::{NodeSettings, ParsedSettings};
+use crate::{CardNodeSettings, ParsedSettings};
 
 /// All valid keys differ by more edits from the keys of secrets.
 const MAX_TYPOS: usize = 2;
@@ -104,7 +104,7 @@ impl<'t> Diagnostics<'t> {
         self.report_at(&value.span, &value.field, message);
     }
 
-    pub fn into_parsed_settings(self, settings: NodeSettings) -> ParsedSettings {
+    pub fn into_parsed_settings(self, settings: CardNodeSettings) -> ParsedSettings {
         let Self { mut problems, secret_spans, secret_values, .. } = self;
         problems.sort_by_key(|problem| problem.line);
         ParsedSettings { settings, problems, secret_spans, secret_values }

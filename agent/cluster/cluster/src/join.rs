@@ -199,7 +199,7 @@ pub struct JoinResponse {
     pub member: ClusterMember,
     /// The records of all members, including the new one.
     pub members: Vec<ClusterMember>,
-    pub settings: ClusterSettings,
+    pub settings: ClusterNetworks,
     /// How often the cluster was restored from a backup, as a number that grows each time.
     #[serde(default)]
     pub incarnation: u64,
@@ -211,7 +211,7 @@ pub struct JoinResponse {
 /// Settings that all nodes of a cluster share. After the creation of the cluster, IPv4 ranges can be replaced and IPv6
 /// ranges added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterSettings {
+pub struct ClusterNetworks {
     /// The IPv4 range of pod addresses.
     pub cluster_cidr: Ipv4Net,
     /// The IPv4 range of service addresses.
@@ -236,14 +236,14 @@ pub struct NetworkOverlap {
     pub range: Ipv4Net,
 }
 
-impl Default for ClusterSettings {
+impl Default for ClusterNetworks {
     fn default() -> Self {
         let (pods, services) = POD_AND_SERVICE_RANGES[0];
         Self { domain: "cluster.local".into(), ..Self::from_prefixes(pods, services, String::new()) }
     }
 }
 
-impl ClusterSettings {
+impl ClusterNetworks {
     pub fn new(
         cluster_cidr: DualStackCidr,
         service_cidr: DualStackCidr,
@@ -355,36 +355,36 @@ mod tests {
 
     #[test]
     fn api_and_dns_have_fixed_service_ips() {
-        let settings = ClusterSettings::default();
+        let settings = ClusterNetworks::default();
         assert_eq!(settings.api_service_ips(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(settings.dns_service_ip().to_string(), "10.0.0.10");
         let service_ips = dual_stack_settings().api_service_ips();
         assert_eq!(service_ips, ["10.0.0.1", "fd02::1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
 
-    fn dual_stack_settings() -> ClusterSettings {
+    fn dual_stack_settings() -> ClusterNetworks {
         let [pods, services] =
             ["10.1.0.0/16,fd01::/56", "10.0.0.0/24,fd02::/112"].map(|text| text.parse().unwrap());
-        ClusterSettings::new(pods, services, "cluster.local".to_owned()).unwrap()
+        ClusterNetworks::new(pods, services, "cluster.local".to_owned()).unwrap()
     }
 
     #[test]
     fn settings_are_exchanged_with_versions_that_know_only_ipv4() {
         let old_text =
             r#"{"cluster_cidr":"10.1.0.0/16","service_cidr":"10.0.0.0/24","domain":"cluster.local"}"#;
-        assert_eq!(serde_json::to_string(&ClusterSettings::default()).unwrap(), old_text);
-        assert_eq!(serde_json::from_str::<ClusterSettings>(old_text).unwrap(), ClusterSettings::default());
+        assert_eq!(serde_json::to_string(&ClusterNetworks::default()).unwrap(), old_text);
+        assert_eq!(serde_json::from_str::<ClusterNetworks>(old_text).unwrap(), ClusterNetworks::default());
         let settings = dual_stack_settings();
         let text = serde_json::to_string(&settings).unwrap();
         assert!(text.starts_with(old_text.trim_end_matches('}')), "{text}");
-        assert_eq!(serde_json::from_str::<ClusterSettings>(&text).unwrap(), settings);
+        assert_eq!(serde_json::from_str::<ClusterNetworks>(&text).unwrap(), settings);
     }
 
     #[test]
     fn default_ranges_avoid_the_networks_of_the_node() {
         let service_range_beside = |networks: &[&str]| {
             let networks: Vec<Ipv4Net> = networks.iter().map(|text| text.parse().unwrap()).collect();
-            ClusterSettings::default()
+            ClusterNetworks::default()
                 .avoid_overlap(&networks)
                 .map(|settings| settings.service_cidr.to_string())
         };
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(service_range_beside(&["10.3.5.7/8"]).unwrap(), "172.30.0.0/24");
         let error = service_range_beside(&["10.3.5.7/8", "172.16.0.1/12"]).unwrap_err().to_string();
         assert!(error.contains("10.0.0.0/8") && error.contains("10.0.0.0/24"), "{error}");
-        let custom_settings = ClusterSettings::from_prefixes([10, 5], [10, 4], "home".to_owned());
+        let custom_settings = ClusterNetworks::from_prefixes([10, 5], [10, 4], "home".to_owned());
         assert!(custom_settings.clone().avoid_overlap(&["10.4.0.7/24".parse().unwrap()]).is_err());
         assert_eq!(
             custom_settings.clone().avoid_overlap(&["10.0.0.7/24".parse().unwrap()]),

@@ -13,9 +13,10 @@
 pub mod address_ranges;
 pub mod backup;
 pub mod join;
-pub mod key_command;
 pub mod key_sync;
+pub mod member_roster;
 pub mod members;
+pub mod node_files;
 pub mod pki;
 pub mod raft_status;
 pub mod range_change;

@@ -1,9 +1,9 @@
 //! Chooses and checks other IPv4 ranges for the pods and services of an existing cluster.
 
+use agent_socket::RangeChange;
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 
-use crate::join::{ClusterSettings, NetworkOverlap, POD_AND_SERVICE_RANGES};
+use crate::join::{ClusterNetworks, NetworkOverlap, POD_AND_SERVICE_RANGES};
 
 /// Each node gets a network of this size for its pods.
 pub const NODE_IPV4_PREFIX_LENGTH: u8 = 24;
@@ -15,16 +15,6 @@ const RESERVED_SERVICE_ADDRESSES: usize = 4;
 const ALTERNATIVE_PREFIX_LENGTH: u8 = 16;
 /// Larger networks are not completely private.
 const MIN_PREFIX_LENGTH: u8 = 8;
-
-/// The body of `POST /ranges`. A range that is not named stays, unless it overlaps one of `networks`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RangeChange {
-    pub cluster_cidr: Option<Ipv4Net>,
-    pub service_cidr: Option<Ipv4Net>,
-    /// The networks of the nodes. The agent fills them in.
-    pub networks: Vec<Ipv4Net>,
-}
 
 /// What has to fit into the ranges.
 #[derive(Clone, Copy, Debug)]
@@ -55,75 +45,71 @@ fn is_overlapping(a: Ipv4Net, b: Ipv4Net) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
-impl RangeChange {
-    /// Returns the settings after the change. IPv6 ranges stay.
-    pub fn apply_to(
-        &self,
-        current: &ClusterSettings,
-        usage: RangeUsage,
-    ) -> Result<ClusterSettings, RangeChangeError> {
-        // A new range must not overlap a current range, so that an address shows whether it was already replaced.
-        let mut taken = vec![current.cluster_cidr, current.service_cidr];
-        let alternatives = POD_AND_SERVICE_RANGES.map(|(pods, _)| pods);
-        let cluster_cidr =
-            self.choose_range(self.cluster_cidr, current.cluster_cidr, &alternatives, &taken)?;
-        taken.push(cluster_cidr);
-        let alternatives = POD_AND_SERVICE_RANGES.map(|(_, services)| services);
-        let service_cidr =
-            self.choose_range(self.service_cidr, current.service_cidr, &alternatives, &taken)?;
-        let node_capacity = cluster_cidr.subnets(NODE_IPV4_PREFIX_LENGTH).map_or(0, Iterator::count);
-        if cluster_cidr != current.cluster_cidr && node_capacity < usage.nodes.max(1) {
-            return Err(RangeChangeError::TooFewPodAddresses(cluster_cidr, usage.nodes));
-        }
-        let is_too_small = service_cidr.prefix_len() > MAX_SERVICE_PREFIX_LENGTH
-            || (service_cidr.hostmask().to_bits() as usize) < usage.cluster_ips + RESERVED_SERVICE_ADDRESSES;
-        if service_cidr.prefix_len() > current.service_cidr.prefix_len() && is_too_small {
-            return Err(RangeChangeError::TooFewServiceAddresses(service_cidr, usage.cluster_ips));
-        }
-        Ok(ClusterSettings { cluster_cidr, service_cidr, ..current.clone() })
+/// Returns the settings after the change. IPv6 ranges stay.
+pub fn apply_range_change(
+    change: &RangeChange,
+    current: &ClusterNetworks,
+    usage: RangeUsage,
+) -> Result<ClusterNetworks, RangeChangeError> {
+    // A new range must not overlap a current range, so that an address shows whether it was already replaced.
+    let mut taken = vec![current.cluster_cidr, current.service_cidr];
+    let alternatives = POD_AND_SERVICE_RANGES.map(|(pods, _)| pods);
+    let cluster_cidr =
+        choose_range(change, change.cluster_cidr, current.cluster_cidr, &alternatives, &taken)?;
+    taken.push(cluster_cidr);
+    let alternatives = POD_AND_SERVICE_RANGES.map(|(_, services)| services);
+    let service_cidr =
+        choose_range(change, change.service_cidr, current.service_cidr, &alternatives, &taken)?;
+    let node_capacity = cluster_cidr.subnets(NODE_IPV4_PREFIX_LENGTH).map_or(0, Iterator::count);
+    if cluster_cidr != current.cluster_cidr && node_capacity < usage.nodes.max(1) {
+        return Err(RangeChangeError::TooFewPodAddresses(cluster_cidr, usage.nodes));
     }
+    let is_too_small = service_cidr.prefix_len() > MAX_SERVICE_PREFIX_LENGTH
+        || (service_cidr.hostmask().to_bits() as usize) < usage.cluster_ips + RESERVED_SERVICE_ADDRESSES;
+    if service_cidr.prefix_len() > current.service_cidr.prefix_len() && is_too_small {
+        return Err(RangeChangeError::TooFewServiceAddresses(service_cidr, usage.cluster_ips));
+    }
+    Ok(ClusterNetworks { cluster_cidr, service_cidr, ..current.clone() })
+}
 
-    fn choose_range(
-        &self,
-        requested: Option<Ipv4Net>,
-        current: Ipv4Net,
-        alternatives: &[[u8; 2]],
-        taken: &[Ipv4Net],
-    ) -> Result<Ipv4Net, RangeChangeError> {
-        let check = |range: Ipv4Net| {
-            let find_overlap = |others: &[Ipv4Net]| {
-                others.iter().map(Ipv4Net::trunc).find(|other| is_overlapping(*other, range))
-            };
-            if let Some(network) = find_overlap(&self.networks) {
-                return Err(RangeChangeError::OverlapsNetwork(NetworkOverlap { network, range }));
-            }
-            if range.trunc() == current.trunc() {
-                return Ok(current);
-            }
-            if range.prefix_len() < MIN_PREFIX_LENGTH
-                || !range.network().is_private()
-                || !range.broadcast().is_private()
-            {
-                return Err(RangeChangeError::NotPrivate(range));
-            }
-            find_overlap(taken)
-                .map_or(Ok(range.trunc()), |other| Err(RangeChangeError::OverlapsRange(range, other)))
+fn choose_range(
+    change: &RangeChange,
+    requested: Option<Ipv4Net>,
+    current: Ipv4Net,
+    alternatives: &[[u8; 2]],
+    taken: &[Ipv4Net],
+) -> Result<Ipv4Net, RangeChangeError> {
+    let check = |range: Ipv4Net| {
+        let find_overlap = |others: &[Ipv4Net]| {
+            others.iter().map(Ipv4Net::trunc).find(|other| is_overlapping(*other, range))
         };
-        if let Some(range) = requested {
-            return check(range);
+        if let Some(network) = find_overlap(&change.networks) {
+            return Err(RangeChangeError::OverlapsNetwork(NetworkOverlap { network, range }));
         }
-        let prefix_length = current.prefix_len().max(ALTERNATIVE_PREFIX_LENGTH);
-        // The defaults are left out, because routers use them.
-        let alternatives = alternatives
-            .iter()
-            .skip(1)
-            .map(|[a, b]| Ipv4Net::new_assert([*a, *b, 0, 0].into(), prefix_length));
-        [current]
-            .into_iter()
-            .chain(alternatives)
-            .find_map(|range| check(range).ok())
-            .ok_or(RangeChangeError::NoAlternative)
+        if range.trunc() == current.trunc() {
+            return Ok(current);
+        }
+        if range.prefix_len() < MIN_PREFIX_LENGTH
+            || !range.network().is_private()
+            || !range.broadcast().is_private()
+        {
+            return Err(RangeChangeError::NotPrivate(range));
+        }
+        find_overlap(taken)
+            .map_or(Ok(range.trunc()), |other| Err(RangeChangeError::OverlapsRange(range, other)))
+    };
+    if let Some(range) = requested {
+        return check(range);
     }
+    let prefix_length = current.prefix_len().max(ALTERNATIVE_PREFIX_LENGTH);
+    // The defaults are left out, because routers use them.
+    let alternatives =
+        alternatives.iter().skip(1).map(|[a, b]| Ipv4Net::new_assert([*a, *b, 0, 0].into(), prefix_length));
+    [current]
+        .into_iter()
+        .chain(alternatives)
+        .find_map(|range| check(range).ok())
+        .ok_or(RangeChangeError::NoAlternative)
 }
 
 #[cfg(test)]
@@ -136,8 +122,11 @@ mod tests {
             service_cidr: services.parse().ok(),
             networks: vec![network.parse().unwrap()],
         };
-        let settings =
-            change.apply_to(&ClusterSettings::default(), RangeUsage { nodes: 3, cluster_ips: 20 })?;
+        let settings = apply_range_change(
+            &change,
+            &ClusterNetworks::default(),
+            RangeUsage { nodes: 3, cluster_ips: 20 },
+        )?;
         Ok(format!("{} {}", settings.cluster_cidr, settings.service_cidr))
     }
 

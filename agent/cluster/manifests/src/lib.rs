@@ -21,6 +21,7 @@
 
 mod addons;
 mod builtin;
+mod directory;
 mod file;
 mod inventory;
 mod kind_resolver;
@@ -34,6 +35,7 @@ mod substitute_definitions;
 pub use addons::commands::{AddonCommandError, find_addon_losses, list_addons, run_addon_command};
 pub use addons::{ADDONS, Addon, AddonError, AddonSettings, update_enabled_addons};
 pub use builtin::apply_builtin_definitions;
+pub use directory::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
 pub use file::{FileContent, ManifestFile, ManifestProblem};
 pub use kind_resolver::{KindResolver, ObjectError, ServedKind};
 pub use object::{ManifestObject, ObjectId};

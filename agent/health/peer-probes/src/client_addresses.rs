@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use pod_network::TunnelNetworks;
 use sys::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -21,9 +22,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 const MIN_CHECK_INTERVAL_PER_NETWORK: Duration = Duration::from_millis(150);
 /// A node that has answered before is probably overloaded if it fails fewer checks than this in a row.
 const MAX_FAILED_CHECKS: u32 = 4;
-
-/// The pod networks that are set up for connections with a client's address, and whether the node of each is Ready.
-pub type TunnelNetworks = BTreeMap<IpNet, bool>;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct CheckHistory {

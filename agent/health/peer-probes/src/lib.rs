@@ -22,10 +22,10 @@ use std::sync::Arc;
 use network::NodeNetwork;
 use tokio::sync::watch;
 
-pub use client_addresses::{TunnelNetworks, publish_client_address_networks};
+pub use client_addresses::publish_client_address_networks;
 pub use pod_paths::PodPathProber;
 pub use round::ProbeRound;
-pub use unreachable_nodes::{MonitoredNode, check_node, publish_unreachable_networks};
+pub use unreachable_nodes::{check_node, publish_unreachable_networks};
 
 /// The pod network of this node. It is `None` while the network is not up.
 type CurrentNetwork = watch::Receiver<Option<Arc<NodeNetwork>>>;

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use crate::packet_loss::{self, LinkHistory};
 use crate::pod_paths::PodPathProber;
 use crate::pod_reachability::{self, PeerState};
-use crate::unreachable_nodes::MonitoredNode;
+use pod_network::MonitoredNode;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 const UNREACHABLE_PODS_DELAY: Duration = Duration::from_secs(75);

@@ -14,6 +14,7 @@ use cluster::raft_status::RaftStatus;
 use futures::future::join_all;
 use ipnet::IpNet;
 use network::{NodeNetwork, PeerNode};
+use pod_network::MonitoredNode;
 use resources::rules::pod_gateways::ipv4_pod_gateway;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -29,13 +30,6 @@ const NOT_READY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A node is unreachable after this many checks in a row without an answer. Fewer could be a pause of its Wi-Fi.
 const MAX_FAILED_CHECKS: u32 = 3;
-
-/// Another node, as the API last described it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MonitoredNode {
-    pub peer: PeerNode,
-    pub is_ready: bool,
-}
 
 /// Where a node answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,6 @@ pub mod text;
 pub mod usage;
 
 pub use collector::{AffectedObject, ClusterProblem};
-pub use diagnosis::node::{CopyState, StrandedClaim, plan_recovery};
 pub use diagnosis::{Diagnosis, MachineCondition};
 pub use object_key::ObjectKey;
 pub use problem_list::build_problem_list;

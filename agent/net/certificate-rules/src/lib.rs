@@ -11,7 +11,7 @@ mod secrets;
 mod sites;
 
 pub use acme::budgets::RequestBudgets;
-pub use acme::ca_clock::ClockReading;
+pub use acme::ca_clock::CaClockReading;
 pub use acme::machine::{AcmeMachine, AcmeStep, OrderRequest};
 pub use acme::record::AcmeRecord;
 pub use certificate::{IssuedCertificate, RenewalWindow, SecretContent, SecretContents, UnixSeconds};

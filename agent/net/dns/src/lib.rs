@@ -24,6 +24,7 @@ pub mod fuzzing;
 mod local_names;
 pub mod mdns;
 mod metrics;
+pub mod node;
 mod query_handler;
 mod resolver;
 mod response_cache;

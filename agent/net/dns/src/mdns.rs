@@ -8,6 +8,7 @@
 //! never set. The names of single machines are left to systemd-resolved or avahi, which use the same port.
 
 pub(crate) mod site_names;
+mod site_plans;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::wire::decode_message;
 use site_names::SiteNameResponder;
 pub use site_names::{MdnsPlan, TakenHosts};
+pub use site_plans::MulticastNames;
 
 /// The name that resolves to every node of the cluster.
 pub const CLUSTER_HOSTNAME: &str = "bramble.local.";

@@ -128,13 +128,6 @@ pub(crate) fn announcement_frames(own_mac: MacAddress, address: IpAddr) -> Vec<V
     }
 }
 
-/// A gratuitous ARP reply to all machines. Linux only treats a reply as gratuitous if its target is its sender.
-pub(crate) fn gratuitous_reply_frame(mac: MacAddress, address: Ipv4Addr) -> Vec<u8> {
-    let mut frame = arp_frame(ArpOperation::REPLY, (mac, address), (mac, address));
-    frame[..BROADCAST.0.len()].copy_from_slice(&BROADCAST.0);
-    frame
-}
-
 pub(crate) fn arp_reply_frame(own_mac: MacAddress, address: Ipv4Addr, requester: LinkHost) -> Vec<u8> {
     let IpAddr::V4(target) = requester.address else { return Vec::new() };
     arp_frame(ArpOperation::REPLY, (own_mac, address), (requester.mac, target))
@@ -215,14 +208,6 @@ mod tests {
                 Some(ReceivedFrame::Advertisement(LinkHost { address, mac: MAC }))
             );
         }
-    }
-
-    #[test]
-    fn gratuitous_reply_is_broadcast_and_has_its_sender_as_target() {
-        let host = [&MAC.0[..], &[10, 1, 0, 7]].concat();
-        let arp_reply_for_ipv4 = [8, 6, 0, 1, 8, 0, 6, 4, 0, 2];
-        let expected = [&[0xff; 6][..], &MAC.0, &arp_reply_for_ipv4, &host, &host].concat();
-        assert_eq!(gratuitous_reply_frame(MAC, Ipv4Addr::new(10, 1, 0, 7)), expected);
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod link;
 mod link_sockets;
 mod message;
 mod neighbours;
+mod node_task;
 mod plan;
 mod runner;
 mod settings;
@@ -27,8 +28,7 @@ pub use address_check::{ensure_addresses_are_free, find_reserved_addresses, find
 pub use duplicate_address::defend_node_address;
 pub use error::AddressError;
 pub use frames::MacAddress;
-pub use link::is_wifi_interface;
-pub use link_sockets::send_gratuitous_arp;
+pub use node_task::{FloatingAddressTask, FloatingAddresses, NodeDeparture};
 pub use plan::{AddressKind, AddressPlan, AddressStatus, AddressStatuses, PlannedAddress, Suitability};
 pub use runner::{ElectionConfig, run_address_election};
 pub use settings::{AddressSection, AddressSettingsError};

@@ -1,7 +1,6 @@
 //! Reads the interface that has this node's address, and puts the cluster address on it.
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -48,12 +47,6 @@ impl NodeLink {
     }
 }
 
-/// Whether an interface is a Wi-Fi device. The kernel and udev begin the names of these devices with `wl`, and sysfs
-/// identifies a device that the user has renamed.
-pub fn is_wifi_interface(name: &str) -> bool {
-    name.starts_with("wl") || Path::new("/sys/class/net").join(name).join("phy80211").exists()
-}
-
 struct EthernetInterface {
     name: String,
     mac: MacAddress,
@@ -92,7 +85,7 @@ impl Netlink {
         Ok(NodeLink {
             index,
             host: LinkHost { address: node_address, mac },
-            is_wifi: is_wifi_interface(&name),
+            is_wifi: network::is_wifi_interface(&name),
             addresses: all_addresses
                 .iter()
                 .filter(|(i, _)| *i == index)

@@ -3,7 +3,6 @@
 
 use std::future::poll_fn;
 use std::io::{self, Read};
-use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::task::Poll;
 
@@ -15,7 +14,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::error::AddressError;
-use crate::frames::{MESSAGE_ETHER_TYPE, MacAddress, ReceivedFrame, gratuitous_reply_frame, parse_frame};
+use crate::frames::{MESSAGE_ETHER_TYPE, ReceivedFrame, parse_frame};
 
 const MAX_FRAME_BYTES: usize = 1514;
 
@@ -112,18 +111,6 @@ impl LinkSockets {
         let length = length.await?;
         parse_frame(&buffer[..length])
     }
-}
-
-/// Tells all machines on the link of an interface that `mac` has these addresses. Blocks.
-pub fn send_gratuitous_arp(interface_index: u32, mac: MacAddress, addresses: &[Ipv4Addr]) -> io::Result<()> {
-    if addresses.is_empty() {
-        return Ok(());
-    }
-    let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
-    let link = link_address(interface_index, EtherType::ARP);
-    addresses
-        .iter()
-        .try_for_each(|address| socket.send_to(&gratuitous_reply_frame(mac, *address), &link).map(drop))
 }
 
 fn open_socket(index: u32, ether_type: EtherType) -> io::Result<AsyncFd<OwnedFd>> {

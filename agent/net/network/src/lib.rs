@@ -40,7 +40,7 @@ pub use crate::filtering::rule_watch::watch_rule_removals;
 pub use crate::filtering::tunnel_guard::ClusterBoundary;
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
 pub use crate::kernel::address_monitor::{call_on_address_change, watch_addresses};
-pub use crate::kernel::interfaces::{MachineAddress, list_machine_addresses};
+pub use crate::kernel::interfaces::{MachineAddress, is_wifi_interface, list_machine_addresses};
 pub use crate::kernel::links::NodeIpv6Addresses;
 pub use crate::pods::probe_pod::ProbePod;
 pub use crate::routing::external_ports::{ExternalPort, TransportProtocol};

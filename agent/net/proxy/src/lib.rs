@@ -50,7 +50,8 @@ use forwarder::ForwarderLauncher;
 use home_network::HomeNetwork;
 use ipnet::IpNet;
 use problem_kinds::FaultRegistry;
-use std::collections::{BTreeMap, BTreeSet};
+use resources::rules::floating_addresses::LoadBalancerAddresses;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -59,10 +60,6 @@ use tokio_util::sync::CancellationToken;
 
 /// An error of a [`BindNamespace`] that cannot route packets.
 pub type RouteError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The addresses in the status of load balancers. The value is false if a Service at this address has the traffic policy
-/// `Local` and no ready endpoint on this node.
-pub type LoadBalancerAddresses = BTreeMap<IpAddr, bool>;
 
 /// The network namespace in which cluster IPs are bound. Their ports cannot conflict with programs of the
 /// node there.

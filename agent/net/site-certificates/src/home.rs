@@ -44,7 +44,7 @@ pub(crate) async fn renew_home_certificates(
     let mut failures = Vec::new();
     if let Ok(ca) = ca {
         let fingerprint = home_ca::fingerprint(ca.certificate_pem()).unwrap_or_default();
-        let is_synchronized = machine_monitor::is_clock_synchronized() == Some(true);
+        let is_synchronized = sys::is_clock_synchronized() == Some(true);
         for wanted in plan.due_at_home(contents, &fingerprint, sys::unix_now(), is_synchronized) {
             match issue_certificate(client, ca, &fingerprint, wanted).await {
                 Ok(issued) => drop(contents.insert(wanted.secret.clone(), SecretContent::Issued(issued))),

@@ -31,7 +31,7 @@ pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
 };
-pub use sensors::{PowerAlarm, StorageHealth, is_clock_synchronized};
+pub use sensors::{PowerAlarm, StorageHealth};
 pub use usage::ResourceAmounts;
 
 use history::UsageHistory;
@@ -95,7 +95,7 @@ impl MachineReport {
             temperature_celsius: sensors::read_temperature(system_root),
             under_voltage,
             throttling,
-            is_clock_synchronized: sensors::is_clock_synchronized(),
+            is_clock_synchronized: sys::is_clock_synchronized(),
             storage: sensors::read_storage_health(system_root, data_dir),
             uptime_seconds: sensors::read_uptime_seconds(system_root),
             boot_slot: sensors::read_boot_slot(system_root),

@@ -3,6 +3,7 @@
 mod async_fd;
 mod backoff;
 mod boxed_task;
+mod clock;
 mod error_chain;
 mod fd_passing;
 mod file_operation;
@@ -19,6 +20,7 @@ mod time;
 pub use async_fd::register_async_fd;
 pub use backoff::{Backoff, doubled_delay};
 pub use boxed_task::{spawn_boxed, task_span};
+pub use clock::is_clock_synchronized;
 pub use error_chain::{error_chain, format_error_chain, join_error_messages};
 pub use fd_passing::{receive_with_fds, send_with_fds};
 pub use file_operation::{run_blocking, run_file_operation};

@@ -54,7 +54,8 @@ pub(crate) async fn refuse_foreign_host(
 
 /// Whether the host is an address, or a name that only the local network can resolve.
 fn is_local_host(host: &str) -> bool {
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || home_network::is_home_name(host)
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || resources::rules::home_names::is_home_name(host)
 }
 
 fn matches_name(host: &str, name: &str) -> bool {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::{AGENT_CONFIG_FILE, NODE_STATE_FILE};
 use cluster::address_ranges::{DualStackCidr, Ipv6RangesError};
-use cluster::join::ClusterSettings;
+use cluster::join::ClusterNetworks;
 use serde::Deserialize;
 
 /// Why the settings cannot be used. The messages never contain lines of the file, which may have passwords.
@@ -34,7 +34,7 @@ pub(crate) struct AgentSettings {
 
 impl Default for AgentSettings {
     fn default() -> Self {
-        let cluster = ClusterSettings::default();
+        let cluster = ClusterNetworks::default();
         Self {
             node_name: String::new(),
             data_dir: agent_socket::DEFAULT_DATA_DIR.into(),
@@ -72,8 +72,8 @@ impl AgentSettings {
     }
 
     /// The settings of a cluster that this node creates.
-    pub(crate) fn cluster_settings(&self) -> Result<ClusterSettings, Ipv6RangesError> {
-        ClusterSettings::new(self.cluster_cidr, self.service_cidr, ClusterSettings::default().domain)
+    pub(crate) fn cluster_settings(&self) -> Result<ClusterNetworks, Ipv6RangesError> {
+        ClusterNetworks::new(self.cluster_cidr, self.service_cidr, ClusterNetworks::default().domain)
     }
 }
 

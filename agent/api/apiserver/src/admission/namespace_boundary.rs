@@ -132,7 +132,10 @@ fn check_service(write: &LimitedWrite<'_>) -> Option<String> {
             namespace != write.namespace
         }
         // The C library also reads `0x0a.1` as an address.
-        [.., last] => last.starts_with(|c: char| c.is_ascii_digit()) || home_network::is_home_name(target),
+        [.., last] => {
+            last.starts_with(|c: char| c.is_ascii_digit())
+                || resources::rules::home_names::is_home_name(target)
+        }
         [] => false,
     };
     is_inside.then(|| {

@@ -9,6 +9,10 @@ use std::str::FromStr;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Namespace;
 
+/// The addresses in the status of load balancers. The value is false if a Service at this address has the traffic policy
+/// `Local` and no ready endpoint on this node.
+pub type LoadBalancerAddresses = std::collections::BTreeMap<IpAddr, bool>;
+
 /// The Namespace that has the annotations.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
 pub const CLUSTER_ADDRESS_ANNOTATION: &str = "bramble.io/cluster-address";

@@ -3,6 +3,7 @@
 pub(crate) mod disruption;
 pub mod failure_texts;
 pub mod floating_addresses;
+pub mod home_names;
 pub mod image;
 pub mod ingress_classes;
 pub mod ingress_service;

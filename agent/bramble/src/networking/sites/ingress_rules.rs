@@ -5,9 +5,9 @@ use network::IngressFrontends;
 use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 
-use crate::networking::floating_addresses::FloatingAddresses;
-use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::sites::ingress_supervisor::IngressSupervisor;
+use floating_address::FloatingAddresses;
+use pod_network::NodePodNetwork;
 
 /// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
 /// The watch of the settings of `floating_addresses` has to report to `progress`.

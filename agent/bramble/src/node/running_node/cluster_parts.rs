@@ -12,22 +12,19 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
-use cluster::join::ClusterSettings;
+use cluster::join::ClusterNetworks;
 use cluster::raft_status::RaftStatus;
 use cluster_settings::SettingsSection;
-use floating_address::AddressSection;
+use floating_address::{AddressSection, FloatingAddressTask};
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
 use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
-use crate::names::multicast_names::MulticastNames;
-use crate::networking::floating_addresses::FloatingAddressTask;
-use crate::networking::node_address::{report_duplicate_addresses, report_range_overlap};
 use crate::node::cluster_images::ClusterImages;
-use crate::node::manifest_directory::{
-    ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
-};
+use dns::mdns::MulticastNames;
+use manifests::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
+use node_address::{report_duplicate_addresses, report_range_overlap};
 use problem_service::LedgerService;
 use problem_service::{NotifierTask, OwnOutageReport};
 
@@ -127,7 +124,7 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(successor_follower.run());
     }
 
-    pub(super) fn start_range_watch(&self, restart_request: Arc<Notify>) -> Arc<OnceLock<ClusterSettings>> {
+    pub(super) fn start_range_watch(&self, restart_request: Arc<Notify>) -> Arc<OnceLock<ClusterNetworks>> {
         let (client, own) = (self.plane.range_client(), self.state.settings.clone());
         let new_ranges = Arc::new(OnceLock::new());
         let result = new_ranges.clone();
@@ -210,10 +207,12 @@ impl NodeStarter<'_> {
                 (manifests, ManifestDirectoryKind::Manifests),
                 (self.config.data_dir.join("static"), ManifestDirectoryKind::StaticCharts),
             ] {
-                let (node_name, access) = (self.state.member.name.clone(), self.plane.administrator_access());
-                self.spawner.spawn_until_shutdown(
-                    ManifestDirectory { path, kind, node_name, access }.run(self.spawner.faults.clone()),
-                );
+                let (node_name, node_client) = (self.state.member.name.clone(), self.client.clone());
+                let directory = ManifestDirectory { path, kind, node_name, node_client };
+                let (access, faults) = (self.plane.administrator_access(), self.spawner.faults.clone());
+                self.spawner.spawn_until_shutdown(async move {
+                    directory.run(|| access.create_client(), faults).await
+                });
             }
         }
     }

@@ -16,9 +16,9 @@ use peer_probes::{PodPathProber, ProbeRound};
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
-use crate::names::resolv_conf;
-use crate::networking::pod_network::{NodePodNetwork, PodNetworkController};
 use crate::ports::status_pages::NodeMetrics;
+use dns::node::resolv_conf;
+use pod_network::{NodePodNetwork, PodNetworkController};
 
 /// The networks whose pods see the addresses of clients.
 pub(super) type ClientAddressNetworks = watch::Receiver<BTreeSet<IpNet>>;

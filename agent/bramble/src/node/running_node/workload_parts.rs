@@ -18,10 +18,9 @@ use upgrade::{NodeUpgrader, run_update_checks};
 
 use super::NodeStarter;
 use super::health_parts::ClientAddressNetworks;
-use crate::names::cluster_dns::ClusterDns;
+use crate::networking::cluster_dns::ClusterDns;
 use crate::networking::forwarder_process;
-use crate::networking::home_network::HomeNetworkTask;
-use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
+use crate::networking::pod_network::{KubeletNetwork, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::sites::ingress_rules;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
@@ -36,6 +35,7 @@ use crate::ports::status_port;
 use crate::ports::usage_reports::{KubeletStatistics, OwnUsageReport, UsageReportCollector};
 use detectors::NodeSelfTest;
 use peer_probes::PodPathProber;
+use pod_network::{HomeNetworkTask, NodePodNetwork, PodNetworkController};
 use problem_service::LedgerService;
 
 impl NodeStarter<'_> {
@@ -66,7 +66,8 @@ impl NodeStarter<'_> {
         let (pod_network_controller, pod_network) = PodNetworkController::start(
             self.state.clone(),
             self.files.clone(),
-            self.config,
+            forwarder_process::service_namespace_path(&self.config.run_dir),
+            self.config.encrypt_pod_traffic,
             self.settings,
             policy_enforcer_handle,
         )
@@ -171,7 +172,7 @@ impl NodeStarter<'_> {
             kubelet::KubeletConfig { secondary_address, ..self.kubelet_config()? },
             self.client.clone(),
             runtime.clone(),
-            Arc::new(pod_network.clone()),
+            Arc::new(KubeletNetwork(pod_network.clone())),
         );
         let self_test = NodeSelfTest {
             data_dir: self.config.data_dir.clone(),
@@ -204,7 +205,7 @@ impl NodeStarter<'_> {
         ));
         let (starting_kubelet, network) = (kubelet_server.clone(), pod_network.clone());
         self.spawner.spawn_until_shutdown(async move {
-            starting_kubelet.set_ready(network.wait_until_ready().await);
+            starting_kubelet.set_ready(network.wait_until_ready().await.map_err(Into::into));
         });
         self.spawner.spawn_until_shutdown(follow_node_deletion(
             kubelet_server.subscribe_to_registration(),
@@ -424,7 +425,7 @@ impl NodeStarter<'_> {
             cluster_domain: settings.domain.clone(),
             node_labels: labels,
             kubernetes_version: KUBERNETES_VERSION.to_owned(),
-            read_node_resolv_conf: crate::names::resolv_conf::read_resolv_conf,
+            read_node_resolv_conf: dns::node::resolv_conf::read_resolv_conf,
             watch_health: self.watch_health.clone(),
             certificate_expiry: self.watch_certificate_expiry(),
             eviction: self.config.eviction_config()?,

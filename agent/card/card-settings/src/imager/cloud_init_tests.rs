@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 
-use crate::{HardwareDevice, NodeSettings, decode_settings_file, import_imager_settings, parse_settings};
+use crate::{CardNodeSettings, HardwareDevice, decode_settings_file, import_imager_settings, parse_settings};
 
 const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop";
@@ -60,7 +60,7 @@ const IMAGER_NETWORK_CONFIG: &str = r#"network:
 "#;
 
 /// Returns the imported settings and the report. `KEY` in a file is replaced by a valid key.
-fn import(files: &[(&'static str, &str)]) -> (NodeSettings, String) {
+fn import(files: &[(&'static str, &str)]) -> (CardNodeSettings, String) {
     let files: Vec<_> = files.iter().map(|(name, text)| (*name, text.replace("KEY", SSH_KEY))).collect();
     let imported = import_imager_settings(&files, &|_| true);
     let parsed = parse_settings(&imported.settings, &|_| true);
@@ -70,15 +70,15 @@ fn import(files: &[(&'static str, &str)]) -> (NodeSettings, String) {
     (parsed.settings, report)
 }
 
-fn import_user_data(lines: &str) -> (NodeSettings, String) {
+fn import_user_data(lines: &str) -> (CardNodeSettings, String) {
     import(&[("user-data", &format!("#cloud-config\n{lines}\n"))])
 }
 
-fn import_network(lines: &str) -> (NodeSettings, String) {
+fn import_network(lines: &str) -> (CardNodeSettings, String) {
     import(&[("network-config", &format!("version: 2\n{lines}\n"))])
 }
 
-fn import_access_points(access_points: &str) -> (NodeSettings, String) {
+fn import_access_points(access_points: &str) -> (CardNodeSettings, String) {
     import_network(&format!(
         "wifis: {{wlan0: {{regulatory-domain: NO, access-points: {{{access_points}}}}}}}"
     ))
@@ -235,10 +235,10 @@ fn files_that_cannot_be_read_set_nothing() {
         ("network-config", "network: {config: disabled}\n", "version must be"),
     ] {
         let (settings, report) = import(&[(name, text)]);
-        assert!(settings == NodeSettings::default() && report.contains(expected), "{text}: {report}");
+        assert!(settings == CardNodeSettings::default() && report.contains(expected), "{text}: {report}");
     }
     let only_comments = [("user-data", "#cloud-config\n# a\n"), ("network-config", "# a\n")];
-    assert_eq!(import(&only_comments), (NodeSettings::default(), String::new()));
+    assert_eq!(import(&only_comments), (CardNodeSettings::default(), String::new()));
 }
 
 #[test]

@@ -3,15 +3,13 @@
 use api_client::node::node_condition;
 use k8s_openapi::api::core::v1::Node;
 use problem_kinds::{OwnerInput, PhysicalTask, ProblemSeverity, Remedy, RemedyCommand};
-use resources::values::time::format_duration_without_years;
 use sys::format_size;
+use volume_rules::{CopyState, MAX_NAMED_CLAIMS, StrandedClaim, plan_recovery};
 
 use super::Diagnosis;
 use crate::object_key::ObjectKey;
 use crate::text::sanitize_optional_name;
 
-/// A diagnosis names this many claims with a copy, and as many without one, so that its text is not truncated.
-const MAX_NAMED_CLAIMS: usize = 4;
 const POWER_CYCLE_STEP: &str = "A restart takes a few minutes. After 15 minutes, switch the node off and on, which starts its previous system";
 const NETWORK_STEP: &str =
     "If it is on, check its network connection, and that no other device has its address";
@@ -26,24 +24,6 @@ pub enum NodeTrouble {
     MemoryPressure,
     DiskPressure,
     PidPressure,
-}
-
-/// A claim whose volume is on a node that is lost.
-pub struct StrandedClaim {
-    /// `NAMESPACE/NAME`.
-    pub name: String,
-    pub copy: CopyState,
-    pub backup_age_seconds: Option<i64>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CopyState {
-    Complete {
-        age_seconds: u64,
-    },
-    /// The node that keeps the copy has sent no report.
-    Unknown,
-    Missing,
 }
 
 /// The claim whose data takes the most space on a disk.
@@ -174,61 +154,6 @@ pub fn diagnose_removed_node(name: &str, claims: &[StrandedClaim]) -> Diagnosis 
     let remedy = Remedy::new().advise(step).followed_by(plan_recovery(claims));
     Diagnosis::new(format!("The node {name} is not in the cluster, so {consequence}."), remedy)
         .with_headline(format!("{name} is not in the cluster"))
-}
-
-/// Returns the steps that bring the claims of a lost node to other nodes. Copies come first, because a copy determines
-/// its node, and `volume restore` then chooses the node that has the other volumes of the same pods.
-pub fn plan_recovery(claims: &[StrandedClaim]) -> Remedy {
-    let (mut recoveries, mut restores, mut names_without_data) = (Vec::new(), Vec::new(), Vec::new());
-    let mut fallbacks = Remedy::new();
-    for StrandedClaim { name, copy, backup_age_seconds } in claims {
-        let recover = RemedyCommand::new("kube-config volume recover").arg(name);
-        let restore = RemedyCommand::new("kube-config volume restore").arg(name);
-        match (*copy, backup_age_seconds.map(format_duration_without_years)) {
-            (CopyState::Complete { age_seconds }, _) => {
-                let age = format_duration_without_years(i64::try_from(age_seconds).unwrap_or(i64::MAX));
-                recoveries.push((format!("the copy of {name}, which is {age} old"), recover));
-            }
-            (CopyState::Unknown, backup_age) => {
-                recoveries.push((format!("the copy of {name}, whose node has not answered"), recover));
-                if let Some(age) = backup_age {
-                    fallbacks = fallbacks.run(
-                        format!(
-                            "Only if the node of the copy is lost too, use the backup, which is {age} old"
-                        ),
-                        restore,
-                    );
-                }
-            }
-            (CopyState::Missing, Some(age)) => {
-                restores.push((format!("the backup of {name}, which is {age} old"), restore))
-            }
-            (CopyState::Missing, None) => names_without_data.push(name.as_str()),
-        }
-    }
-    let has_more = (recoveries.len() + restores.len()).max(names_without_data.len()) > MAX_NAMED_CLAIMS;
-    let mut remedy = Remedy::new();
-    for (source, command) in recoveries.into_iter().chain(restores).take(MAX_NAMED_CLAIMS) {
-        remedy = match remedy.is_empty() {
-            true => remedy.run(
-                format!(
-                    "If the node cannot be repaired, give up the later changes, and continue with {source}"
-                ),
-                command,
-            ),
-            false => remedy.then_run(format!("Then continue with {source}"), command),
-        };
-    }
-    if !names_without_data.is_empty() {
-        names_without_data.truncate(MAX_NAMED_CLAIMS);
-        let names = names_without_data.join(", ");
-        remedy = remedy
-            .advise(format!("There is no copy of {names}, so only the node or a backup file has that data"));
-    }
-    if has_more {
-        return remedy.inspect("See the other claims", "kube-config volume ls");
-    }
-    remedy.followed_by(fallbacks)
 }
 
 fn move_command(claim: &ObjectKey, target: &str) -> RemedyCommand {

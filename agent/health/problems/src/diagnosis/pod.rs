@@ -19,7 +19,7 @@ const FOREGROUND_CORRECTION: &str = "If the program is a server that moves to th
 
 /// What is known about a pod that does not work. The rules add the workload, and the commands that tell more.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PodFailure {
+pub struct PodFailureDiagnosis {
     pub(crate) explanation: String,
     /// The steps that do not change the workload. They come first.
     pub(crate) steps: Remedy,
@@ -48,7 +48,7 @@ pub enum FailureStage {
     },
 }
 
-impl PodFailure {
+impl PodFailureDiagnosis {
     pub(crate) fn new(explanation: impl Into<String>) -> Self {
         Self { explanation: explanation.into(), ..Self::default() }
     }
@@ -71,7 +71,7 @@ impl PodFailure {
 }
 
 /// Returns `None` if the pod works, has completed, or its status shows no error.
-pub fn diagnose_pod(pod: &Pod) -> Option<PodFailure> {
+pub fn diagnose_pod(pod: &Pod) -> Option<PodFailureDiagnosis> {
     let status = pod.status.as_ref()?;
     if pod.metadata.deletion_timestamp.is_some() {
         return None;
@@ -102,53 +102,55 @@ pub fn is_ended_by_reboot(end: &ContainerStateTerminated) -> bool {
     matches!(end.reason.as_deref(), Some("ContainerStatusUnknown" | "NodeShutdown"))
 }
 
-fn diagnose_failed_pod(pod: &Pod, status: &PodStatus) -> PodFailure {
+fn diagnose_failed_pod(pod: &Pod, status: &PodStatus) -> PodFailureDiagnosis {
     let message = status.message.as_deref().unwrap_or_default();
     let failure = match status.reason.as_deref().unwrap_or_default() {
         "Evicted" => diagnose_eviction(message),
-        "DeadlineExceeded" => PodFailure::new("The pod ran longer than it may.")
+        "DeadlineExceeded" => PodFailureDiagnosis::new("The pod ran longer than it may.")
             .with_correction("If the program needs more time, raise `activeDeadlineSeconds`"),
         "NodeLost" | "Terminated" | "Preempting" | "NodeShutdown" => {
-            PodFailure::new("The node stopped the pod.")
+            PodFailureDiagnosis::new("The node stopped the pod.")
         }
         reason if reason.starts_with("OutOf") => {
-            PodFailure::new("The node had no room for the pod when it arrived.").with_correction(
+            PodFailureDiagnosis::new("The node had no room for the pod when it arrived.").with_correction(
                 "Stop other pods of the node. If the program needs less, lower `resources.requests`",
             )
         }
         _ => match container_statuses(status).find_map(|container| diagnose_container(pod, container)) {
             Some(failure) => return failure,
-            None => PodFailure::new("The pod has failed.").with_correction(GENERAL_CORRECTION),
+            None => PodFailureDiagnosis::new("The pod has failed.").with_correction(GENERAL_CORRECTION),
         },
     };
     failure.with_detail(message)
 }
 
-pub fn diagnose_eviction(message: &str) -> PodFailure {
+pub fn diagnose_eviction(message: &str) -> PodFailureDiagnosis {
     let contains_any = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     let lacks = |resource: &str| message.contains(&format!("{} {resource}", texts::EVICTED_FOR_RESOURCE));
     let failure = if lacks("ephemeral-storage") || lacks("inodes") || message.contains("DiskPressure") {
-        PodFailure::new("The node evicted the pod, because the node's disk was full.")
+        PodFailureDiagnosis::new("The node evicted the pod, because the node's disk was full.")
             .with_steps(Remedy::new().inspect("See the size of each volume", "kube-config volume ls"))
     } else if lacks("memory") || message.contains("MemoryPressure") {
-        PodFailure::new("The node ran out of memory, and evicted the pod.")
+        PodFailureDiagnosis::new("The node ran out of memory, and evicted the pod.")
             .with_correction("Set `resources.requests.memory` to what the program needs")
     } else if contains_any(&[
         texts::EMPTY_DIR_EXCEEDED,
         texts::POD_STORAGE_EXCEEDED,
         texts::CONTAINER_STORAGE_EXCEEDED,
     ]) {
-        PodFailure::new("The node evicted the pod, because the pod exceeded its own limit of disk space.")
-            .with_correction(
-                "Let the program write less, or raise `sizeLimit` or `resources.limits.ephemeral-storage`",
-            )
+        PodFailureDiagnosis::new(
+            "The node evicted the pod, because the pod exceeded its own limit of disk space.",
+        )
+        .with_correction(
+            "Let the program write less, or raise `sizeLimit` or `resources.limits.ephemeral-storage`",
+        )
     } else {
-        PodFailure::new("The node evicted the pod.")
+        PodFailureDiagnosis::new("The node evicted the pod.")
     };
     failure.with_detail(message)
 }
 
-fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailure> {
+fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailureDiagnosis> {
     let state = container.state.as_ref()?;
     if let Some(end) = &state.terminated {
         return (end.exit_code != 0 && !is_ended_by_reboot(end)).then(|| diagnose_exit(pod, container, end));
@@ -158,11 +160,10 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
     let failure = match waiting.reason.as_deref().unwrap_or_default() {
         "" | "ContainerCreating" | "PodInitializing" => return None,
         "ErrImagePull" | "ImagePullBackOff" => diagnose_pull_failure(message),
-        "InvalidImageName" => {
-            PodFailure::new("The name of the image is not valid.").with_correction("Correct `image:`")
-        }
+        "InvalidImageName" => PodFailureDiagnosis::new("The name of the image is not valid.")
+            .with_correction("Correct `image:`"),
         "ErrImageNeverPull" => {
-            PodFailure::new("The image is not on the node, and the pod forbids to download it.")
+            PodFailureDiagnosis::new("The image is not on the node, and the pod forbids to download it.")
                 .with_steps(
                     Remedy::new()
                         .run(
@@ -176,18 +177,18 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
         "CrashLoopBackOff" => match container.last_state.as_ref().and_then(|state| state.terminated.as_ref())
         {
             Some(end) => return (!is_ended_by_reboot(end)).then(|| diagnose_exit(pod, container, end)),
-            None => PodFailure::new(format!("The container {name} ends again and again."))
+            None => PodFailureDiagnosis::new(format!("The container {name} ends again and again."))
                 .with_correction(GENERAL_CORRECTION),
         },
         _ if message.contains(texts::NON_ROOT_REQUIRED) || message.contains(texts::NON_ROOT_VIOLATED) => {
-            PodFailure::new(format!(
+            PodFailureDiagnosis::new(format!(
                 "The container {name} has runAsNonRoot, but its user is root or has no number."
             ))
             .with_correction("Set `securityContext.runAsUser` to a number other than 0")
         }
         _ => diagnose_missing_reference(pod.metadata.namespace.as_deref().unwrap_or_default(), message)
             .unwrap_or_else(|| {
-                PodFailure::new(format!("The node cannot create the container {name}."))
+                PodFailureDiagnosis::new(format!("The node cannot create the container {name}."))
                     .with_correction(GENERAL_CORRECTION)
             }),
     };
@@ -195,7 +196,7 @@ fn diagnose_container(pod: &Pod, container: &ContainerStatus) -> Option<PodFailu
 }
 
 /// Recognizes upstream's messages about a ConfigMap, a Secret or a key that does not exist.
-fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailure> {
+fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailureDiagnosis> {
     // Only the name of an object may get from the message into the public text.
     let is_name =
         |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c));
@@ -210,45 +211,52 @@ fn diagnose_missing_reference(namespace: &str, message: &str) -> Option<PodFailu
         let name = sanitize_name(Some(name).filter(is_name)?);
         let step = format!("{action} the {kind} {name} in the namespace {namespace}. If the application already has data, use the previous values");
         let steps = Remedy::new().correct_object(step, kind, namespace, &name);
-        Some(PodFailure::new(format!("The {kind} {name} {fault}.")).with_steps(steps))
+        Some(PodFailureDiagnosis::new(format!("The {kind} {name} {fault}.")).with_steps(steps))
     });
     Some(failure?.with_correction("If the name is wrong, correct the name"))
 }
 
 /// An exit code is a fact and no cause: a server that a probe stops can end with 0, and a script with 127.
-pub fn diagnose_exit(pod: &Pod, container: &ContainerStatus, end: &ContainerStateTerminated) -> PodFailure {
+pub fn diagnose_exit(
+    pod: &Pod,
+    container: &ContainerStatus,
+    end: &ContainerStateTerminated,
+) -> PodFailureDiagnosis {
     let (name, reason) = (&container.name, end.reason.as_deref().unwrap_or_default());
     let message = end.message.as_deref().unwrap_or_default();
     let failure = match (reason, memory_limit(pod, name)) {
         ("StartError" | "ContainerCannotRun", Some(limit)) if is_below_minimum(limit) => {
-            return PodFailure::new(format!(
+            return PodFailureDiagnosis::new(format!(
                 "The container {name} cannot start with its memory limit of {limit}."
             ))
             .with_correction("Give `resources.limits.memory` the unit `Mi` or `Gi`");
         }
         // Only with these reasons is the message from the kubelet. Other messages can be the end of the log.
         ("StartError", _) if message.contains(texts::WRONG_PROGRAM_FORMAT) => {
-            return PodFailure::new(format!(
+            return PodFailureDiagnosis::new(format!(
                 "The program of the container {name} was built for another CPU, or is a script without `#!`."
             ))
             .with_correction("Use an image for the architecture of the node, or check `command`")
             .with_detail(message);
         }
         ("StartError" | "ContainerCannotRun", _) => {
-            return PodFailure::new(format!("The program of the container {name} cannot be started."))
-                .with_correction("Check `command`, `image` and `volumeMounts`")
-                .with_detail(message);
+            return PodFailureDiagnosis::new(format!(
+                "The program of the container {name} cannot be started."
+            ))
+            .with_correction("Check `command`, `image` and `volumeMounts`")
+            .with_detail(message);
         }
-        ("OOMKilled", Some(limit)) => PodFailure::new(format!(
+        ("OOMKilled", Some(limit)) => PodFailureDiagnosis::new(format!(
             "The container {name} needed more memory than its limit of {limit} or the node allows."
         ))
         .with_correction("Let the program use less memory, or raise `resources.limits.memory`"),
-        ("OOMKilled", None) => PodFailure::new(format!("The container {name} ran out of memory."))
+        ("OOMKilled", None) => PodFailureDiagnosis::new(format!("The container {name} ran out of memory."))
             .with_correction("Let the program use less memory, or set `resources` to what the program needs"),
         _ if end.exit_code == 0 && has_ended_at_once(end) => {
-            PodFailure::new("The program ended with exit code 0.").with_correction(FOREGROUND_CORRECTION)
+            PodFailureDiagnosis::new("The program ended with exit code 0.")
+                .with_correction(FOREGROUND_CORRECTION)
         }
-        _ => PodFailure::new(format!("The program ended with exit code {}.", end.exit_code))
+        _ => PodFailureDiagnosis::new(format!("The program ended with exit code {}.", end.exit_code))
             .with_correction(GENERAL_CORRECTION),
     };
     failure.with_stage(FailureStage::Exited {
@@ -276,20 +284,20 @@ fn memory_limit<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 }
 
 /// Explains a warning about a pod whose containers have not started. Its status does not contain the reason.
-pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Option<PodFailure> {
+pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Option<PodFailureDiagnosis> {
     let failure = match reason {
-        "FailedMount" if message.contains(MISSING_DIRECTORY_PREFIX) => PodFailure::new(
+        "FailedMount" if message.contains(MISSING_DIRECTORY_PREFIX) => PodFailureDiagnosis::new(
             "The node lacks the data of a local volume of the pod.",
         )
         .with_steps(Remedy::new().inspect("See which command brings the data back", "kube-config volume ls")),
-        "FailedMount" if message.contains(texts::AWAITED_DATA_PREFIX) => PodFailure::new(
+        "FailedMount" if message.contains(texts::AWAITED_DATA_PREFIX) => PodFailureDiagnosis::new(
             "A directory of the pod had data before the cluster was restored, and is empty on its node.",
         )
         .with_steps(Remedy::new().advise(
             "Put the files back. The pod's events name the directory, and tell how to start without its data",
         )),
         "FailedMount" if message.contains(texts::HOST_PATH_MISMATCH) => {
-            PodFailure::new("A hostPath of the pod is missing on its node, or has another type.")
+            PodFailureDiagnosis::new("A hostPath of the pod is missing on its node, or has another type.")
                 .with_steps(Remedy::new().physical(
                     "If the path belongs to a disk, a share or a device, connect and mount it. Do not create an empty directory in place of your data",
                     PhysicalTask::ReconnectDisk,
@@ -297,7 +305,7 @@ pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Opt
                 .with_correction("Check `hostPath` and `nodeSelector`")
         }
         "FailedMount" if message.contains(texts::NFS) => {
-            PodFailure::new("An NFS volume of the pod cannot be mounted.")
+            PodFailureDiagnosis::new("An NFS volume of the pod cannot be mounted.")
                 .with_steps(Remedy::new().physical(
                     "Check that the NFS server runs, and exports the path to the nodes",
                     PhysicalTask::CheckServer,
@@ -306,9 +314,9 @@ pub fn diagnose_start_event(namespace: &str, reason: &str, message: &str) -> Opt
         }
         "FailedMount" | "FailedAttachVolume" => diagnose_missing_reference(namespace, message)
             .unwrap_or_else(|| {
-                PodFailure::new("A volume of the pod cannot be mounted.").with_correction(GENERAL_CORRECTION)
+                PodFailureDiagnosis::new("A volume of the pod cannot be mounted.").with_correction(GENERAL_CORRECTION)
             }),
-        "FailedCreatePodSandBox" => PodFailure::new("The node cannot create the sandbox of the pod.")
+        "FailedCreatePodSandBox" => PodFailureDiagnosis::new("The node cannot create the sandbox of the pod.")
             .with_correction(GENERAL_CORRECTION),
         _ => return None,
     };

@@ -5,7 +5,7 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use crate::diagnosis::pod::{
-    PodFailure, container_statuses, diagnose_exit, diagnose_pod, is_ended_by_reboot,
+    PodFailureDiagnosis, container_statuses, diagnose_exit, diagnose_pod, is_ended_by_reboot,
 };
 use crate::text::{ObjectTime, sanitize_name};
 
@@ -17,7 +17,7 @@ const MIN_WORK_TIME: SignedDuration = SignedDuration::from_secs(15);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodHealth {
     /// The error in the pod's status.
-    pub failure: Option<Box<PodFailure>>,
+    pub failure: Option<Box<PodFailureDiagnosis>>,
     /// When the pod was created, or last became ready or unready.
     pub(crate) transition_time: ObjectTime,
     /// The end of the grace period of a deleted pod.
@@ -54,7 +54,7 @@ pub(crate) struct RepeatedCrash {
     pub(crate) is_out_of_memory: bool,
     /// True if the program has worked for some time and reported success, and no probe can have stopped it.
     pub(crate) has_completed: bool,
-    pub(crate) failure: PodFailure,
+    pub(crate) failure: PodFailureDiagnosis,
 }
 
 impl PodHealth {

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use problem_kinds::{FaultImpact, NodeFault, ProblemKind, ProblemSeverity, UpdateImpact};
-use volume_rules::{StoredVolumeKind, find_newest_copy};
+use volume_rules::{CopyState, StoredVolumeKind, StrandedClaim, find_newest_copy};
 
 use super::{ProblemSources, add_pod_with_workload};
 use crate::cluster_cache::ClusterCache;
 use crate::collector::{ProblemCause, ProblemCollector};
 use crate::diagnosis::cluster::{diagnose_lost_leader, diagnose_voters};
 use crate::diagnosis::node::{
-    CopyState, LargestVolume, NodeTrouble, StrandedClaim, diagnose_answering_node, diagnose_cordoned_node,
-    diagnose_full_volume, diagnose_lost_node, diagnose_removed_node,
+    LargestVolume, NodeTrouble, diagnose_answering_node, diagnose_cordoned_node, diagnose_full_volume,
+    diagnose_lost_node, diagnose_removed_node,
 };
 use crate::diagnosis::{Diagnosis, diagnose_fault};
 use crate::machines::MachineCache;

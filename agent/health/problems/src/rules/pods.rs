@@ -12,7 +12,7 @@ use super::events::EventIndex;
 use crate::cluster_cache::ClusterCache;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::pod::{
-    FailureStage, GENERAL_CORRECTION, PodFailure, diagnose_pull_failure, diagnose_start_event,
+    FailureStage, GENERAL_CORRECTION, PodFailureDiagnosis, diagnose_pull_failure, diagnose_start_event,
 };
 use crate::rows::{EventRow, PodRow, RepeatedCrash};
 use crate::text::{ObjectTime, format_duration};
@@ -148,7 +148,7 @@ fn is_clearly_before(earlier: ObjectTime, later: ObjectTime) -> bool {
 }
 
 /// While a failed pull is repeated, the status shows no error.
-fn find_failed_pull(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
+fn find_failed_pull(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailureDiagnosis> {
     let mut events = events.of_pod(pod).take_while(|event| event.reason != "Pulled");
     let event = events.find(|event| PullFailure::parse(&event.message).is_some())?;
     Some(diagnose_pull_failure(&event.message).with_detail(&event.message))
@@ -164,7 +164,7 @@ fn is_pulling_image(pod: &PodRow, events: &EventIndex<'_>) -> bool {
 pub(super) fn diagnose_unready_pod(pod: &PodRow, cache: &ClusterCache, events: &EventIndex<'_>) -> Diagnosis {
     let failure = find_failure(pod, events).unwrap_or_else(|| {
         let failure = match &pod.health.unready_container {
-            Some(container) => PodFailure::new(match container.is_init {
+            Some(container) => PodFailureDiagnosis::new(match container.is_init {
                 true => format!("The init container {} has not finished.", container.name),
                 false if container.initial_delay >= start_delay() => format!(
                     "The container {} runs, but is not ready. One of its probes has an initial delay of {}.",
@@ -175,19 +175,19 @@ pub(super) fn diagnose_unready_pod(pod: &PodRow, cache: &ClusterCache, events: &
             })
             .with_stage(FailureStage::Running { container: container.name.clone() }),
             None if pod.node_name.is_empty() => {
-                PodFailure::new("No scheduler has assigned the pod to a node.")
+                PodFailureDiagnosis::new("No scheduler has assigned the pod to a node.")
             }
             None if is_pulling_image(pod, events) => {
-                PodFailure::new("The download of the image has not finished.")
+                PodFailureDiagnosis::new("The download of the image has not finished.")
             }
-            None => PodFailure::new(format!("The pod on {} has not become ready.", pod.node_name)),
+            None => PodFailureDiagnosis::new(format!("The pod on {} has not become ready.", pod.node_name)),
         };
         failure.with_correction(GENERAL_CORRECTION)
     });
     diagnose_failure(pod, failure, cache)
 }
 
-pub(super) fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailure> {
+pub(super) fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodFailureDiagnosis> {
     if let Some(failure) = &pod.health.failure {
         return Some(add_stop_evidence(failure, pod, events));
     }
@@ -203,29 +203,35 @@ pub(super) fn find_failure(pod: &PodRow, events: &EventIndex<'_>) -> Option<PodF
     let event = events
         .of_pod(pod)
         .find(|event| event.reason == "Unhealthy" && event.last_timestamp >= container.start_time)?;
-    let failure =
-        PodFailure::new(format!("The container {} runs, but does not pass its probe.", container.name))
-            .with_correction(
-                "If the log shows no fault of the program, check the port, path and timeout of the probe",
-            )
-            .with_stage(FailureStage::Running { container: container.name.clone() });
+    let failure = PodFailureDiagnosis::new(format!(
+        "The container {} runs, but does not pass its probe.",
+        container.name
+    ))
+    .with_correction(
+        "If the log shows no fault of the program, check the port, path and timeout of the probe",
+    )
+    .with_stage(FailureStage::Running { container: container.name.clone() });
     Some(failure.with_detail(&event.message))
 }
 
 /// Only an event tells that the kubelet has stopped a container, whose exit code then says nothing about the cause.
-fn add_stop_evidence(failure: &PodFailure, pod: &PodRow, events: &EventIndex<'_>) -> PodFailure {
+fn add_stop_evidence(
+    failure: &PodFailureDiagnosis,
+    pod: &PodRow,
+    events: &EventIndex<'_>,
+) -> PodFailureDiagnosis {
     let FailureStage::Exited { container, may_be_stopped_by_probe: true, .. } = &failure.stage else {
         return failure.clone();
     };
     let run_start = pod.health.last_crash.as_ref().map(|crash| crash.start_time).unwrap_or_default();
     let explain = |event: &EventRow| {
         if event.reason == "FailedPostStartHook" {
-            let failure = PodFailure::new("The postStart hook of a container has failed.");
+            let failure = PodFailureDiagnosis::new("The postStart hook of a container has failed.");
             return Some(failure.with_correction("Check `lifecycle.postStart`").with_detail(&event.message));
         }
         let is_named = |probe: &&str| event.message == describe_probe_restart(container, probe);
         let probe = ["liveness", "startup"].into_iter().find(is_named)?;
-        let failure = PodFailure::new(format!(
+        let failure = PodFailureDiagnosis::new(format!(
             "The node stopped the container {container}, because its {probe} probe failed."
         ));
         Some(failure.with_correction(
@@ -240,11 +246,11 @@ fn add_stop_evidence(failure: &PodFailure, pod: &PodRow, events: &EventIndex<'_>
         true => evidence.explanation.clone(),
         false => format!("{} An earlier run has this record: {}", failure.explanation, evidence.explanation),
     };
-    PodFailure { explanation, ..evidence }.with_stage(failure.stage.clone())
+    PodFailureDiagnosis { explanation, ..evidence }.with_stage(failure.stage.clone())
 }
 
 /// Completes a failure with the commands that tell more, and with the workload to correct.
-fn diagnose_failure(pod: &PodRow, failure: PodFailure, cache: &ClusterCache) -> Diagnosis {
+fn diagnose_failure(pod: &PodRow, failure: PodFailureDiagnosis, cache: &ClusterCache) -> Diagnosis {
     let logs = |container: &str| {
         RemedyCommand::kubectl(&pod.namespace, "logs").arg(&pod.name).arg("-c").arg(container)
     };

@@ -12,7 +12,7 @@ const MAX_CLOCK_ERROR: i64 = HOUR;
 const MAX_CHECK_AGE: i64 = 10 * MINUTE;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClockReading {
+pub struct CaClockReading {
     pub wall: UnixSeconds,
     /// Seconds since any fixed instant.
     pub monotonic: i64,
@@ -20,7 +20,7 @@ pub struct ClockReading {
 
 #[derive(Clone, Default)]
 pub(super) struct CaClock {
-    checked_at: Option<ClockReading>,
+    checked_at: Option<CaClockReading>,
     /// The CA's time minus the monotonic time.
     offset: Option<i64>,
     failed_checks: u32,
@@ -31,11 +31,15 @@ pub(super) struct CaClock {
 
 impl CaClock {
     /// The CA's time, or the local time until the CA has answered.
-    pub fn time(&self, now: ClockReading) -> UnixSeconds {
+    pub fn time(&self, now: CaClockReading) -> UnixSeconds {
         self.offset.map_or(now.wall, |offset| offset + now.monotonic)
     }
 
-    pub fn record_check(&mut self, date: Result<Option<UnixSeconds>, CertificateFailure>, now: ClockReading) {
+    pub fn record_check(
+        &mut self,
+        date: Result<Option<UnixSeconds>, CertificateFailure>,
+        now: CaClockReading,
+    ) {
         #[cfg(test)]
         let date = date.map(|date| date.filter(|_| !InjectedBug::DateIsIgnored.is_active()));
         self.checked_at = Some(now);
@@ -63,15 +67,15 @@ impl CaClock {
     }
 
     /// The seconds until the next check, or `None` if the last check succeeded and the clock was not set since.
-    pub fn pending_check(&self, now: ClockReading) -> Option<i64> {
-        let step = |checked: ClockReading| (now.wall - checked.wall) - (now.monotonic - checked.monotonic);
+    pub fn pending_check(&self, now: CaClockReading) -> Option<i64> {
+        let step = |checked: CaClockReading| (now.wall - checked.wall) - (now.monotonic - checked.monotonic);
         if self.checked_at.is_none_or(|checked| step(checked).abs() > MINUTE) {
             return Some(0);
         }
         self.failure.as_ref().map(|_| (self.retry_at - now.monotonic).max(0))
     }
 
-    pub fn is_check_recent(&self, now: ClockReading) -> bool {
+    pub fn is_check_recent(&self, now: CaClockReading) -> bool {
         self.checked_at.is_some_and(|checked| now.monotonic - checked.monotonic < MAX_CHECK_AGE)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::budgets::{CountedRequest, RequestKind};
-use super::ca_clock::{CaClock, ClockReading};
+use super::ca_clock::{CaClock, CaClockReading};
 use super::next_order::{CertificateState, NextOrder};
 use super::record::{AcmeRecord, FailedHost, OpenOrder, OrderAttempt, RetryState};
 use crate::certificate::{
@@ -105,7 +105,7 @@ impl AcmeMachine {
         policy: &AcmePolicy,
         wanted: &[WantedCertificate],
         contents: &SecretContents,
-        now: ClockReading,
+        now: CaClockReading,
     ) -> AcmeStep {
         self.running = None;
         if wanted.is_empty() {
@@ -165,12 +165,12 @@ impl AcmeMachine {
     pub fn directory_checked(
         &mut self,
         date: Result<Option<UnixSeconds>, CertificateFailure>,
-        now: ClockReading,
+        now: CaClockReading,
     ) {
         self.clock.record_check(date, now);
     }
 
-    pub fn account_created(&mut self, credentials: Result<String, CertificateFailure>, now: ClockReading) {
+    pub fn account_created(&mut self, credentials: Result<String, CertificateFailure>, now: CaClockReading) {
         match credentials {
             Ok(credentials) => {
                 self.record.account = Some(credentials);
@@ -186,7 +186,7 @@ impl AcmeMachine {
         secret: &TlsSecretName,
         certificate_id: &str,
         window: Option<RenewalWindow>,
-        now: ClockReading,
+        now: CaClockReading,
     ) {
         // A CA that wants each new certificate renewed at once would cause a loop of orders.
         let is_newest = self.newest_certificate.as_deref() == Some(certificate_id);
@@ -212,7 +212,7 @@ impl AcmeMachine {
     }
 
     /// Counts the certificate, and keeps its key so that the next leader can finish the order.
-    pub fn order_finalizing(&mut self, secret: &TlsSecretName, key_pem: String, now: ClockReading) {
+    pub fn order_finalizing(&mut self, secret: &TlsSecretName, key_pem: String, now: CaClockReading) {
         if let Some(running) = &self.running
             && let Some(attempt) = self.record.attempts.last_mut().filter(|attempt| attempt.secret == *secret)
             && let Some(order) = &mut attempt.order
@@ -232,7 +232,7 @@ impl AcmeMachine {
         &mut self,
         secret: &TlsSecretName,
         result: Result<&IssuedCertificate, CertificateFailure>,
-        now: ClockReading,
+        now: CaClockReading,
     ) {
         let Some(running) = self.running.take_if(|running| running.wanted.secret == *secret) else { return };
         let Some(attempt) = self.record.attempts.pop() else { return };
@@ -257,7 +257,7 @@ impl AcmeMachine {
         policy: &AcmePolicy,
         wanted: &[WantedCertificate],
         contents: &SecretContents,
-        now: ClockReading,
+        now: CaClockReading,
     ) -> Vec<ListedCertificate> {
         let list_certificate = |wanted: &WantedCertificate| {
             let mut listed = wanted.to_listed(policy.issuer(), contents);
@@ -308,7 +308,7 @@ impl AcmeMachine {
         of_hosts.chain(of_order).map(|retry| retry.attempts).max().unwrap_or(0)
     }
 
-    fn begin_poll(&mut self, policy: &AcmePolicy, wanted: &[WantedCertificate], now: ClockReading) {
+    fn begin_poll(&mut self, policy: &AcmePolicy, wanted: &[WantedCertificate], now: CaClockReading) {
         self.policy.clone_from(policy);
         self.next_poll = now.monotonic + POLL_INTERVAL;
         self.clock.require_check();
@@ -319,7 +319,7 @@ impl AcmeMachine {
         });
     }
 
-    fn begin_account(&mut self, now: ClockReading) -> AcmeStep {
+    fn begin_account(&mut self, now: CaClockReading) -> AcmeStep {
         if !self.clock.is_check_recent(now) {
             return AcmeStep::CheckDirectory;
         }

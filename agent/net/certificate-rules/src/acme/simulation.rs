@@ -23,7 +23,7 @@ use self::faults::Fault;
 use super::injected_bugs::InjectedBug;
 use crate::certificate::{DAY, HOUR, MINUTE};
 use crate::{
-    AcmeMachine, AcmePolicy, AcmeRecord, ClockReading, RequestBudgets, SecretContent, SecretContents,
+    AcmeMachine, AcmePolicy, AcmeRecord, CaClockReading, RequestBudgets, SecretContent, SecretContents,
     TlsSecretName, WantedCertificate,
 };
 
@@ -129,9 +129,9 @@ impl Simulation {
         self.policy.revision = self.now.to_string();
     }
 
-    pub fn clock(&self) -> ClockReading {
+    pub fn clock(&self) -> CaClockReading {
         let error = if self.now < self.wrong_clock_until { self.clock_errors[self.leader] } else { 0 };
-        ClockReading { wall: self.now + error, monotonic: self.now - self.started_at }
+        CaClockReading { wall: self.now + error, monotonic: self.now - self.started_at }
     }
 
     fn lifetime(&self) -> i64 {

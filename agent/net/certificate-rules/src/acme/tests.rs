@@ -2,7 +2,7 @@
 
 use super::simulation::{PRODUCTION, STAGING, Simulation, host_name, secret_name};
 use crate::certificate::{DAY, HOUR, MINUTE};
-use crate::{AcmeStep, CertificateFailureCause as Cause, ClockReading, ListedCertificate, SecretContent};
+use crate::{AcmeStep, CaClockReading, CertificateFailureCause as Cause, ListedCertificate, SecretContent};
 
 fn cluster_with_site(labels: &[&str], broken_labels: &[&str]) -> Simulation {
     let mut cluster = Simulation::new(0);
@@ -182,7 +182,7 @@ fn a_mistyped_directory_keeps_the_account() {
 fn a_cluster_without_sites_sends_nothing() {
     let Simulation { mut machine, policy, store, .. } = Simulation::new(0);
     assert!(matches!(
-        machine.next_step(&policy, &[], &store.secrets, ClockReading::default()),
+        machine.next_step(&policy, &[], &store.secrets, CaClockReading::default()),
         AcmeStep::Wait(_)
     ));
 }

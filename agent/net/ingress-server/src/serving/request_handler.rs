@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use home_network::{HomeNetwork, is_home_name};
+use home_network::HomeNetwork;
 use http::header::{
     AUTHORIZATION, CONNECTION, HOST, HeaderMap, HeaderValue, ORIGIN, RETRY_AFTER, STRICT_TRANSPORT_SECURITY,
     WWW_AUTHENTICATE,
@@ -22,6 +22,7 @@ use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::RwLock;
+use resources::rules::home_names::is_home_name;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 

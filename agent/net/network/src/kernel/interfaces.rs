@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use floating_address::is_wifi_interface;
 use ipnet::IpNet;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -99,6 +98,12 @@ pub async fn list_machine_addresses() -> Result<Vec<MachineAddress>, NetworkErro
         })
     };
     Ok(links::list_addresses(handle).await?.iter().filter_map(describe).collect())
+}
+
+/// Whether an interface is a Wi-Fi device. The kernel and udev begin the names of these devices with `wl`, and sysfs
+/// identifies a device that the user has renamed.
+pub fn is_wifi_interface(name: &str) -> bool {
+    name.starts_with("wl") || std::path::Path::new("/sys/class/net").join(name).join("phy80211").exists()
 }
 
 fn is_floating(message: &AddressMessage) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use certificate_rules::{AcmeMachine, AcmePolicy, ClockReading, SecretContents, WantedCertificate};
+use certificate_rules::{AcmeMachine, AcmePolicy, CaClockReading, SecretContents, WantedCertificate};
 use cluster_settings::AcmeSpec;
 
 #[derive(PartialEq)]
@@ -28,7 +28,7 @@ pub(crate) struct AcmeProgress {
     pub storage_error: Option<String>,
 }
 
-pub(crate) fn read_clock() -> ClockReading {
+pub(crate) fn read_clock() -> CaClockReading {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    ClockReading { wall: sys::unix_now(), monotonic: ORIGIN.elapsed().as_secs().cast_signed() }
+    CaClockReading { wall: sys::unix_now(), monotonic: ORIGIN.elapsed().as_secs().cast_signed() }
 }

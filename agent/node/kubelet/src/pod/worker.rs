@@ -41,7 +41,7 @@ use crate::pod::{cleanup, recovery};
 use crate::state_machine::pod_settings;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::pod_state_machine::PodStateMachine;
-use crate::state_machine::types::{ClockReading, KubernetesEvent, StateMachineAction, StateMachineEvent};
+use crate::state_machine::types::{KubeletClocks, KubernetesEvent, StateMachineAction, StateMachineEvent};
 use crate::static_pods::mirror_pods;
 use crate::volumes::{self, exposed_mounts, sync};
 
@@ -152,7 +152,7 @@ impl PodWorker {
         } else if !is_pod_finished(&pod) {
             is_exposed_dir_missing = exposed_mounts::create_exposed_pod_dir(&node, &pod).await.is_err();
         }
-        let now = ClockReading { monotonic: Duration::ZERO, wall_clock: Timestamp::now() };
+        let now = KubeletClocks { monotonic: Duration::ZERO, wall_clock: Timestamp::now() };
         let granted_resources = resize::allocated_resources(&pod);
         let (api_pod, pod) = (pod.clone(), Arc::new(resize::with_resources(&pod, &granted_resources)));
         let machine =
@@ -222,8 +222,8 @@ impl PodWorker {
         self.handle_update(PodUpdate::Changed(self.api_pod.clone()));
     }
 
-    fn now(&self) -> ClockReading {
-        ClockReading { monotonic: self.clock_start.elapsed(), wall_clock: Timestamp::now() }
+    fn now(&self) -> KubeletClocks {
+        KubeletClocks { monotonic: self.clock_start.elapsed(), wall_clock: Timestamp::now() }
     }
 
     fn handle_update(&mut self, update: PodUpdate) {

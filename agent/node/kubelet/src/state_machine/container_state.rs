@@ -12,8 +12,8 @@ use crate::container::resources::ContainerResources;
 use crate::error_message::ErrorMessage;
 use crate::state_machine::retryable_operation::{OperationState, RetryableOperation};
 use crate::state_machine::types::{
-    ClockReading, ContainerInstance, ContainerKind, ContainerSettings, ContainerStartError,
-    ContainerTermination, KubernetesEvent, RecoveredContainer, StateMachineAction,
+    ContainerInstance, ContainerKind, ContainerSettings, ContainerStartError, ContainerTermination,
+    KubeletClocks, KubernetesEvent, RecoveredContainer, StateMachineAction,
 };
 
 /// Delay before the first retry of a crashed container or a failed image pull. Each further failure doubles
@@ -107,7 +107,7 @@ impl ContainerState {
         }
     }
 
-    pub(crate) fn recover(&mut self, recovered_container: RecoveredContainer, now: ClockReading) {
+    pub(crate) fn recover(&mut self, recovered_container: RecoveredContainer, now: KubeletClocks) {
         self.attempt = Some(recovered_container.attempt);
         // A restart of the agent must not reset the back-off of a container that crashes.
         let doublings = recovered_container.attempt.min(6);
@@ -170,7 +170,7 @@ impl ContainerState {
     }
 
     /// How long the container has been running, including the time before a restart of the agent.
-    pub(crate) fn run_time(&self, now: ClockReading) -> Option<Duration> {
+    pub(crate) fn run_time(&self, now: KubeletClocks) -> Option<Duration> {
         match &self.phase {
             ContainerPhase::Running { started_at_monotonic: start, .. } => {
                 Some(now.monotonic.saturating_sub(*start) + self.run_time_before_recovery)
@@ -218,7 +218,7 @@ impl ContainerState {
         matches!(&self.phase, ContainerPhase::Terminated(termination) if !self.should_restart(termination.effective_exit_code()))
     }
 
-    pub(crate) fn start_if_due(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    pub(crate) fn start_if_due(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let is_due = match &self.phase {
             ContainerPhase::Waiting { not_before: start_time, .. } => {
                 start_time.is_none_or(|time| now.monotonic >= time)
@@ -240,7 +240,7 @@ impl ContainerState {
     }
 
     /// Changes the reason from `ErrImagePull` to `ImagePullBackOff` after [`PULL_ERROR_DISPLAY_TIME`].
-    fn report_image_pull_backoff(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn report_image_pull_backoff(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         if let ContainerPhase::Waiting { reason, message, not_before: Some(start_time) } = &mut self.phase
             && *reason == "ErrImagePull"
             && now.monotonic + self.start_retry_backoff >= *start_time + PULL_ERROR_DISPLAY_TIME
@@ -253,7 +253,7 @@ impl ContainerState {
         }
     }
 
-    pub(crate) fn handle_started(&mut self, now: ClockReading, instance: ContainerInstance) {
+    pub(crate) fn handle_started(&mut self, now: KubeletClocks, instance: ContainerInstance) {
         self.attempt = Some(self.next_attempt());
         self.reset_probes();
         self.needs_restart = std::mem::take(&mut self.is_starting_old_image);
@@ -272,7 +272,7 @@ impl ContainerState {
 
     pub(crate) fn handle_start_failure(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         error: ContainerStartError,
         is_terminating: bool,
         pod: &str,
@@ -309,7 +309,7 @@ impl ContainerState {
         }
     }
 
-    fn schedule_start_retry(&mut self, now: ClockReading, reason: &'static str, message: String) {
+    fn schedule_start_retry(&mut self, now: KubeletClocks, reason: &'static str, message: String) {
         self.start_retry_backoff = next_backoff(self.start_retry_backoff);
         self.phase = ContainerPhase::Waiting {
             reason,
@@ -320,7 +320,7 @@ impl ContainerState {
 
     pub(crate) fn handle_exit(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         termination: ContainerTermination,
         is_terminating: bool,
         pod: &str,
@@ -338,7 +338,7 @@ impl ContainerState {
 
     fn record_termination(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         termination: ContainerTermination,
         run_time: Duration,
         is_terminating: bool,
@@ -393,7 +393,7 @@ impl ContainerState {
     }
 
     /// Applies changed resources to the running container, or restarts it if its resize policy requires that.
-    pub(crate) fn resize_if_needed(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    pub(crate) fn resize_if_needed(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let ContainerPhase::Running { instance, stop: None, .. } = &self.phase else { return };
         if self.applied_resources == self.settings.resources {
             return;
@@ -418,7 +418,7 @@ impl ContainerState {
 
     pub(crate) fn handle_resize_result(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         container_id: &str,
         resources: ContainerResources,
         result: Result<(), ErrorMessage>,

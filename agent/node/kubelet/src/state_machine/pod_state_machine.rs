@@ -49,7 +49,7 @@ pub struct PodStateMachine {
 
 impl PodStateMachine {
     /// Creates the state machine of a pod. The containers in `recovered_pod` continue to run.
-    pub fn new(settings: PodSettings, recovered_pod: RecoveredPod, now: ClockReading) -> PodStateMachine {
+    pub fn new(settings: PodSettings, recovered_pod: RecoveredPod, now: KubeletClocks) -> PodStateMachine {
         let mut containers: Vec<ContainerState> =
             settings.containers.into_iter().map(ContainerState::new).collect();
         let mut has_running_container = false;
@@ -102,7 +102,7 @@ impl PodStateMachine {
     }
 
     /// Processes an event and returns the actions to take.
-    pub fn handle_event(&mut self, now: ClockReading, event: StateMachineEvent) -> Vec<StateMachineAction> {
+    pub fn handle_event(&mut self, now: KubeletClocks, event: StateMachineEvent) -> Vec<StateMachineAction> {
         let mut actions = Vec::new();
         self.apply_event(now, event, &mut actions);
         self.add_due_actions(now, &mut actions);
@@ -142,7 +142,7 @@ impl PodStateMachine {
     }
 
     /// For a running container: whether it has passed its startup probe, and how long it has run.
-    pub fn startup_status(&self, name: &str, now: ClockReading) -> Option<(bool, Duration)> {
+    pub fn startup_status(&self, name: &str, now: KubeletClocks) -> Option<(bool, Duration)> {
         let container = self.containers.iter().find(|container| container.settings.name == name)?;
         Some((container.has_started(), container.run_time(now)?))
     }
@@ -173,7 +173,7 @@ impl PodStateMachine {
 
     fn apply_event(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         event: StateMachineEvent,
         actions: &mut Vec<StateMachineAction>,
     ) {
@@ -230,7 +230,7 @@ impl PodStateMachine {
 
     fn apply_container_event(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         event: StateMachineEvent,
         actions: &mut Vec<StateMachineAction>,
     ) {
@@ -278,7 +278,7 @@ impl PodStateMachine {
         }
     }
 
-    fn request_deletion(&mut self, now: ClockReading, grace: Duration) {
+    fn request_deletion(&mut self, now: KubeletClocks, grace: Duration) {
         self.limit_stop_deadline(now.monotonic + grace);
         if self.deletion == DeletionPhase::NotRequested {
             self.deletion = DeletionPhase::Requested;
@@ -292,7 +292,7 @@ impl PodStateMachine {
 
     /// Applies what may change in a running pod: images, resources, ephemeral containers and a shorter active
     /// deadline.
-    fn update_settings(&mut self, settings: PodSettings, now: ClockReading) {
+    fn update_settings(&mut self, settings: PodSettings, now: KubeletClocks) {
         self.termination_grace_period = settings.termination_grace_period;
         self.is_complete |= settings.is_terminal;
         if let Some(remaining) = settings.remaining_active_deadline {
@@ -309,7 +309,7 @@ impl PodStateMachine {
         }
     }
 
-    fn add_due_actions(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn add_due_actions(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         if self.active_deadline.is_some_and(|deadline| now.monotonic >= deadline) && !self.is_stopping() {
             self.failure = Some(PodFailure {
                 reason: "DeadlineExceeded".into(),
@@ -347,7 +347,7 @@ impl PodStateMachine {
     }
 
     /// Stops all containers. Once none runs, lets them start again as in a new pod.
-    fn restart_all_containers(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn restart_all_containers(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let deadline = now.monotonic + self.termination_grace_period;
         let mut has_live_container = false;
         for container in
@@ -368,7 +368,7 @@ impl PodStateMachine {
         }
     }
 
-    fn advance_pod_start(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn advance_pod_start(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         if self.volume_mount.begin_if_due(now) {
             actions.push(StateMachineAction::MountVolumes);
         }
@@ -392,7 +392,7 @@ impl PodStateMachine {
     }
 
     /// Starts the init containers in their order. Returns whether the main containers may start.
-    fn run_init_containers(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) -> bool {
+    fn run_init_containers(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) -> bool {
         for container in self.containers.iter_mut().filter(|container| {
             matches!(container.settings.kind, ContainerKind::Init | ContainerKind::Sidecar)
         }) {
@@ -412,7 +412,7 @@ impl PodStateMachine {
     }
 
     /// Stops ordinary containers immediately, and after them the sidecars in reverse order.
-    fn stop_all_containers(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn stop_all_containers(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let deadline = *self.stop_deadline.get_or_insert(now.monotonic + self.termination_grace_period);
         let mut has_live_container = false;
         for container in
@@ -436,7 +436,7 @@ impl PodStateMachine {
         }
     }
 
-    fn tear_down_stopped_pod(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    fn tear_down_stopped_pod(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let is_busy = self.volume_mount.state == OperationState::InProgress
             || self.sandbox_creation.state == OperationState::InProgress;
         if is_busy || self.containers.iter().any(ContainerState::is_starting_or_running) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sys::Backoff;
 
 use crate::error_message::ErrorMessage;
-use crate::state_machine::types::ClockReading;
+use crate::state_machine::types::KubeletClocks;
 
 /// The state of an operation that has to succeed once and is retried after a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 impl OperationState {
-    fn is_due(&self, now: ClockReading) -> bool {
+    fn is_due(&self, now: KubeletClocks) -> bool {
         match self {
             OperationState::NotStarted => true,
             OperationState::Failed { retry_at, .. } => now.monotonic >= *retry_at,
@@ -51,7 +51,7 @@ impl RetryableOperation {
         }
     }
 
-    pub(crate) fn begin_if_due(&mut self, now: ClockReading) -> bool {
+    pub(crate) fn begin_if_due(&mut self, now: KubeletClocks) -> bool {
         if !self.state.is_due(now) {
             return false;
         }
@@ -59,7 +59,7 @@ impl RetryableOperation {
         true
     }
 
-    pub(crate) fn finish(&mut self, now: ClockReading, result: Result<(), ErrorMessage>) {
+    pub(crate) fn finish(&mut self, now: KubeletClocks, result: Result<(), ErrorMessage>) {
         match result {
             Ok(()) => *self = RetryableOperation::new(true),
             Err(message) => {

@@ -12,7 +12,7 @@ use crate::error_message::ErrorMessage;
 /// The time on two clocks. Delays follow `monotonic`, because the wall clock of a board without a battery can
 /// jump; the pod's status shows `wall_clock`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockReading {
+pub struct KubeletClocks {
     /// The time since an arbitrary start.
     pub monotonic: Duration,
     pub wall_clock: Timestamp,

@@ -3,10 +3,9 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use agent_socket::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
+use agent_socket::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest, RangeChange};
 use anyhow::Result;
 use clap::Args;
-use cluster::range_change::RangeChange;
 use ipnet::Ipv4Net;
 use serde_json::json;
 

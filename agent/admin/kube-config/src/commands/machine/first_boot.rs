@@ -35,7 +35,8 @@ use std::path::{Path, PathBuf};
 use agent_socket::{AgentRequestError, EnableMasterRequest, EnableWorkerRequest, LoadImagesRequest};
 use anyhow::{Context, Result, bail};
 use card_settings::{
-    HardwareSettings, ImagerSettings, NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets,
+    CardNodeSettings, HardwareSettings, ImagerSettings, NodeRole, ParsedSettings, SettingsProblem,
+    blank_secrets,
 };
 use clap::Args;
 
@@ -239,16 +240,20 @@ fn read_state_file<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
 /// The settings of a node from all their sources.
 struct CombinedSettings {
     /// `bramble.toml`, completed from the imported settings.
-    card: NodeSettings,
+    card: CardNodeSettings,
     /// The imported settings to store, with the reasons for skipped ones.
     imported: ImagerSettings,
     /// The defaults of the image.
-    defaults: NodeSettings,
+    defaults: CardNodeSettings,
 }
 
 impl CombinedSettings {
     /// `new_import` is from Imager's files that are on the card now.
-    fn load(file_settings: NodeSettings, new_import: Option<ImagerSettings>, root: &Path) -> Result<Self> {
+    fn load(
+        file_settings: CardNodeSettings,
+        new_import: Option<ImagerSettings>,
+        root: &Path,
+    ) -> Result<Self> {
         let mut defaults = read_default_settings(root)?;
         // The defaults of an image can configure Wi-Fi although this board has none.
         defaults.wifi = defaults.wifi.filter(|_| has_wifi(root));
@@ -306,9 +311,9 @@ fn report_problem(boot: &Path, problem: &str) -> anyhow::Error {
 }
 
 /// Reads the settings that the layers of this image have as defaults.
-fn read_default_settings(root: &Path) -> Result<NodeSettings> {
+fn read_default_settings(root: &Path) -> Result<CardNodeSettings> {
     let path = root.join(DEFAULT_SETTINGS_FILE);
-    let Some(text) = read_if_exists(&path)? else { return Ok(NodeSettings::default()) };
+    let Some(text) = read_if_exists(&path)? else { return Ok(CardNodeSettings::default()) };
     let parsed_settings = parse_settings(&text, root);
     if !parsed_settings.problems.is_empty() {
         bail!("{}", format_problems(&path.display().to_string(), &parsed_settings));

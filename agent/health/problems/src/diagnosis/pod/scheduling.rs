@@ -6,7 +6,7 @@ use problem_kinds::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use resources::rules::storage::pod_claim_names;
 use scheduler::reasons;
 
-use super::{FailureStage, GENERAL_CORRECTION, PodFailure};
+use super::{FailureStage, GENERAL_CORRECTION, PodFailureDiagnosis};
 use crate::text::sanitize_name;
 
 /// A reason for which the scheduler rejects a node.
@@ -125,22 +125,22 @@ const NODE_REJECTIONS: &[NodeRejection] = &[
     },
 ];
 
-pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
+pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailureDiagnosis> {
     let condition = pod_condition(pod, "PodScheduled").filter(|condition| condition.status == "False")?;
     let message = condition.message.as_deref().unwrap_or_default();
     let contains_any = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     let failure = if condition.reason.as_deref() == Some("SchedulingGated") {
-        PodFailure::new("The pod waits for another program to remove its scheduling gates.")
+        PodFailureDiagnosis::new("The pod waits for another program to remove its scheduling gates.")
             .with_correction("Start that program, or remove `schedulingGates`")
     } else if message.contains(&format!("{} \"", reasons::CLAIM)) {
-        PodFailure::new("The pod uses a PersistentVolumeClaim that does not exist, is being deleted or has lost its volume.")
+        PodFailureDiagnosis::new("The pod uses a PersistentVolumeClaim that does not exist, is being deleted or has lost its volume.")
             .with_steps(Remedy::new().inspect("See the claims, and the data of deleted claims", "kube-config volume ls"))
             .with_correction("If the claim had data, recover that data, because a new claim starts empty. Otherwise create the claim, or correct `claimName`")
     } else if contains_any(&[reasons::UNBOUND_CLAIMS, reasons::BIND_CONFLICT, reasons::PROVISIONING_FAILED]) {
-        PodFailure::new("The pod's PersistentVolumeClaim has no volume.")
+        PodFailureDiagnosis::new("The pod's PersistentVolumeClaim has no volume.")
             .with_stage(FailureStage::WaitsForClaim)
     } else if message.contains(reasons::VOLUME_MOVING) {
-        PodFailure::new("The pod waits for a volume that is being moved.")
+        PodFailureDiagnosis::new("The pod waits for a volume that is being moved.")
             .with_steps(Remedy::new().inspect("See the state of the move", "kube-config volume ls"))
             .with_stage(FailureStage::WaitsForVolumeMove)
     } else {
@@ -150,7 +150,7 @@ pub(super) fn diagnose_unscheduled_pod(pod: &Pod) -> Option<PodFailure> {
 }
 
 /// Nodes are rejected for different reasons, so one reason alone would be wrong for the other nodes.
-fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
+fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailureDiagnosis {
     let parts = message.split("preemption:").next().unwrap_or_default().split(", ");
     let mut indexes: Vec<usize> = parts
         .clone()
@@ -160,7 +160,7 @@ fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
     indexes.sort_unstable();
     indexes.dedup();
     let Some(&first) = indexes.first() else {
-        return PodFailure::new("No node can run the pod.").with_correction(GENERAL_CORRECTION);
+        return PodFailureDiagnosis::new("No node can run the pod.").with_correction(GENERAL_CORRECTION);
     };
     let mut predicates: Vec<&str> = indexes.iter().map(|index| NODE_REJECTIONS[*index].predicate).collect();
     predicates.extend(has_unknown_reason.then_some("is excluded for another reason"));
@@ -177,7 +177,7 @@ fn diagnose_rejections(pod: &Pod, message: &str) -> PodFailure {
     {
         steps = steps.followed_by(advise_volume_move(pod));
     }
-    PodFailure::new(format!("No node can run the pod. Each node {}.", predicates.join(", or ")))
+    PodFailureDiagnosis::new(format!("No node can run the pod. Each node {}.", predicates.join(", or ")))
         .with_steps(steps)
         .with_correction(NODE_REJECTIONS[first].correction)
 }

@@ -4,7 +4,7 @@ use problem_kinds::ProblemSeverity;
 
 use super::*;
 use crate::rows::{CronJobRow, EndpointSliceRow, JobRow, StatefulSetRow};
-use crate::{CopyState, StrandedClaim, plan_recovery};
+use volume_rules::{CopyState, StrandedClaim, plan_recovery};
 
 const APP_FAILS: [&str; 1] = ["Deployment/default/app/PodsFail"];
 const NO_PROBLEMS: [&str; 0] = [];

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use home_network::is_home_name;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderMap, HeaderValue, SET_COOKIE, UPGRADE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -13,6 +12,7 @@ use http::{Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use resources::rules::home_names::is_home_name;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

@@ -1,6 +1,6 @@
 //! Passes a TLS connection to an application without decrypting it.
 
-use home_network::is_home_name;
+use resources::rules::home_names::is_home_name;
 use tokio::time::timeout;
 use tower::BoxError;
 

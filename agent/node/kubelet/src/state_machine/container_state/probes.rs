@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::ContainerState;
 use crate::error_message::ErrorMessage;
-use crate::state_machine::types::{ClockReading, ProbeThresholds, ProbeType, StateMachineAction};
+use crate::state_machine::types::{KubeletClocks, ProbeThresholds, ProbeType, StateMachineAction};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProbeCounter {
@@ -34,7 +34,7 @@ impl ContainerState {
 
     pub(crate) fn handle_probe_result(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         container_id: &str,
         probe: ProbeType,
         result: Result<(), ErrorMessage>,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{ContainerPhase, ContainerState};
-use crate::state_machine::types::{ClockReading, StateMachineAction};
+use crate::state_machine::types::{KubeletClocks, StateMachineAction};
 
 /// SIGKILL is repeated at this interval until the container has exited.
 const SIGKILL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ impl ContainerState {
     /// Begins to stop the container. If it is being stopped already, only shortens the deadline.
     pub(crate) fn begin_stop(
         &mut self,
-        now: ClockReading,
+        now: KubeletClocks,
         deadline: Duration,
         message: &str,
         actions: &mut Vec<StateMachineAction>,
@@ -80,7 +80,7 @@ impl ContainerState {
     }
 
     /// Sends SIGKILL once the grace period has passed, and repeats it until the container exits.
-    pub(crate) fn advance_stop(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+    pub(crate) fn advance_stop(&mut self, now: KubeletClocks, actions: &mut Vec<StateMachineAction>) {
         let container = self.settings.name.clone();
         let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase else { return };
         let id = instance.id.clone();

@@ -112,9 +112,9 @@ fn new_instance(id: &str, started_at: Timestamp) -> ContainerInstance {
     ContainerInstance { id: id.to_owned(), image_id: "img".to_owned(), started_at }
 }
 
-fn clock_reading(monotonic: Duration) -> ClockReading {
+fn clock_reading(monotonic: Duration) -> KubeletClocks {
     let wall_clock = Timestamp::UNIX_EPOCH + jiff::SignedDuration::try_from(monotonic).unwrap();
-    ClockReading { monotonic, wall_clock }
+    KubeletClocks { monotonic, wall_clock }
 }
 
 fn termination(id: &str, code: i32) -> ContainerTermination {

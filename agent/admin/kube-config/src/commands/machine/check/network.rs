@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use card_settings::validate_hostname;
-use cluster::join::ClusterSettings;
+use cluster::join::ClusterNetworks;
 use ipnet::Ipv4Net;
 use serde::Deserialize;
 
@@ -78,10 +78,10 @@ pub(super) fn check_networks(settings: &AgentSettings) -> CheckResult {
 }
 
 /// Returns the settings of the cluster that this node is in.
-fn read_cluster_settings(data_dir: &Path) -> Option<ClusterSettings> {
+fn read_cluster_settings(data_dir: &Path) -> Option<ClusterNetworks> {
     #[derive(Deserialize)]
     struct NodeState {
-        settings: ClusterSettings,
+        settings: ClusterNetworks,
     }
     let text = std::fs::read(data_dir.join(agent_socket::NODE_STATE_FILE)).ok()?;
     Some(serde_json::from_slice::<NodeState>(&text).ok()?.settings)
@@ -89,7 +89,7 @@ fn read_cluster_settings(data_dir: &Path) -> Option<ClusterSettings> {
 
 fn describe_networks(
     connected: &ConnectedNetworks,
-    cluster: Option<&ClusterSettings>,
+    cluster: Option<&ClusterNetworks>,
     settings: &AgentSettings,
 ) -> CheckResult {
     const NAME: &str = "network";
@@ -126,7 +126,7 @@ fn describe_networks(
         return CheckResult::warning(NAME, found, remedy);
     }
     let names: Vec<String> = connected.networks.iter().map(|network| network.trunc().to_string()).collect();
-    let ClusterSettings { cluster_cidr, service_cidr, .. } = ranges;
+    let ClusterNetworks { cluster_cidr, service_cidr, .. } = ranges;
     let found = format!(
         "{} do not overlap those of pods ({cluster_cidr}) and services ({service_cidr})",
         names.join(", ")
@@ -163,7 +163,7 @@ mod tests {
         let office = connected(&["10.1.3.0/24"]);
         let check = describe_networks(&office, None, &defaults);
         assert!(check.status == CheckStatus::Ok && check.message.contains("10.97.0.0/16"), "{check}");
-        let cluster = ClusterSettings::default();
+        let cluster = ClusterNetworks::default();
         assert_eq!(describe_networks(&office, Some(&cluster), &defaults).status, CheckStatus::Problem);
         assert_eq!(describe_networks(&home, Some(&cluster), &defaults).status, CheckStatus::Ok);
         let offline = ConnectedNetworks { has_default_route: false, ..home.clone() };

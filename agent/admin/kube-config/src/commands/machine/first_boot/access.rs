@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::AGENT_CONFIG_FILE;
 use anyhow::{Context, Result};
-use card_settings::{NetworkSettings, NodeSettings, WifiSettings};
+use card_settings::{CardNodeSettings, NetworkSettings, WifiSettings};
 use serde::{Deserialize, Serialize};
 
 use super::apply::apply_file;
@@ -34,14 +34,14 @@ struct AccessSettings {
 }
 
 impl AccessSettings {
-    fn select_from(settings: &NodeSettings) -> Self {
-        let NodeSettings { ssh_keys, wifi, network, console, .. } = settings.clone();
+    fn select_from(settings: &CardNodeSettings) -> Self {
+        let CardNodeSettings { ssh_keys, wifi, network, console, .. } = settings.clone();
         Self { ssh_keys, wifi, network, console }
     }
 
-    fn with_defaults(&self, defaults: &NodeSettings) -> NodeSettings {
+    fn with_defaults(&self, defaults: &CardNodeSettings) -> CardNodeSettings {
         let Self { ssh_keys, wifi, network, console } = self.clone();
-        NodeSettings { ssh_keys, wifi, network, console, ..NodeSettings::default() }
+        CardNodeSettings { ssh_keys, wifi, network, console, ..CardNodeSettings::default() }
             .with_defaults(defaults.clone())
     }
 }
@@ -66,13 +66,17 @@ fn save_record(root: &Path, applied: &AccessSettings, pending: Option<&AccessSet
 
 /// Whether the card still has the edits that its record lists as ignored. A boot must not apply these edits: they can make the
 /// node unreachable, and a rollback does not restore `/etc`.
-pub fn has_ignored_edits(root: &Path, card_settings: &NodeSettings) -> bool {
+pub fn has_ignored_edits(root: &Path, card_settings: &CardNodeSettings) -> bool {
     let record: AccessRecord = read_state_file(&record_path(root)).unwrap_or_default();
     record.ignored == Some(AccessSettings::select_from(card_settings))
 }
 
 /// Applies what has changed in the settings of the card. Returns whether there was a change.
-pub fn apply_changes(root: &Path, card_settings: &NodeSettings, defaults: &NodeSettings) -> Result<bool> {
+pub fn apply_changes(
+    root: &Path,
+    card_settings: &CardNodeSettings,
+    defaults: &CardNodeSettings,
+) -> Result<bool> {
     let record: Option<AccessRecord> = read_state_file(&record_path(root));
     let is_complete =
         record.as_ref().is_some_and(|record| record.pending.is_none() && record.ignored.is_none());
@@ -96,7 +100,7 @@ pub fn add_missing_keys(root: &Path, keys: &[String]) -> Result<()> {
     update_authorized_keys(root, &[], keys)
 }
 
-fn write_differences(root: &Path, old: &NodeSettings, new: &NodeSettings) -> Result<()> {
+fn write_differences(root: &Path, old: &CardNodeSettings, new: &CardNodeSettings) -> Result<()> {
     update_authorized_keys(root, &old.ssh_keys, &new.ssh_keys)?;
     for (old_file, new_file) in plan_access_files(old).iter().zip(&plan_access_files(new)) {
         if old_file != new_file {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::Result;
-use card_settings::{ImagerSettings, NodeSettings, ParsedSettings, blank_secrets};
+use card_settings::{CardNodeSettings, ImagerSettings, ParsedSettings, blank_secrets};
 
 use super::access::{self, ACCESS_KEYS};
 use super::apply::apply_file;
@@ -167,7 +167,7 @@ fn format_unapplied(keys: &BTreeSet<String>) -> Option<String> {
     })
 }
 
-fn describe_unapplied_import(new: &NodeSettings, earlier: &NodeSettings) -> Vec<String> {
+fn describe_unapplied_import(new: &CardNodeSettings, earlier: &CardNodeSettings) -> Vec<String> {
     [("hostname", &new.hostname, &earlier.hostname), ("time zone", &new.timezone, &earlier.timezone)]
         .into_iter()
         .filter(|(_, new, earlier)| new.is_some() && new != earlier)

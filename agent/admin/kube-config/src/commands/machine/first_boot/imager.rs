@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use card_settings::{IMAGER_FILES, ImagerSettings, NodeSettings, import_imager_settings};
+use card_settings::{CardNodeSettings, IMAGER_FILES, ImagerSettings, import_imager_settings};
 
 use super::{apply, is_time_zone};
 use crate::host::files::{STATE_DIRECTORY, remove_file, replace_file};
@@ -85,7 +85,7 @@ pub fn usable_settings(
     imported: &mut ImagerSettings,
     has_wifi_chip: bool,
     has_other_wifi: bool,
-) -> NodeSettings {
+) -> CardNodeSettings {
     let mut settings = card_settings::parse_settings(&imported.settings, &|_| true).settings;
     let mut skip = |reason: &str| {
         if !imported.skipped.iter().any(|line| line == reason) {
@@ -116,7 +116,7 @@ pub fn read_earlier_report(boot: &Path) -> Option<String> {
 }
 
 /// Reports new keys and networks that have no effect, because `bramble.toml` has other ones.
-pub fn report_overridden_access(new_import: &mut ImagerSettings, file_settings: &NodeSettings) {
+pub fn report_overridden_access(new_import: &mut ImagerSettings, file_settings: &CardNodeSettings) {
     let new = card_settings::parse_settings(&new_import.settings, &|_| true).settings;
     let (file_keys, file_wifi, file_network) =
         (&file_settings.ssh_keys, &file_settings.wifi, &file_settings.network);

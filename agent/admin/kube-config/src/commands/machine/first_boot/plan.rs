@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use agent_socket::AGENT_CONFIG_FILE;
 use card_settings::{
-    DataDiskSettings, ImageRegistrySettings, NetworkSettings, NodeRole, NodeSettings, WifiSettings,
+    CardNodeSettings, DataDiskSettings, ImageRegistrySettings, NetworkSettings, NodeRole, WifiSettings,
 };
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ pub struct FirstBootPlan {
 /// Derives the plan from the settings. `unique_suffix` is for the default hostname. The agent keeps
 /// `kept_agent_settings` where `settings` have no value. Fails if its configuration cannot be written as TOML.
 pub fn plan_first_boot(
-    settings: &NodeSettings,
+    settings: &CardNodeSettings,
     unique_suffix: &str,
     kept_agent_settings: toml::Table,
 ) -> Result<FirstBootPlan, toml::ser::Error> {
@@ -77,7 +77,7 @@ pub fn plan_first_boot(
 }
 
 /// Returns the files for Wi-Fi, the static address and the console, always in the same order.
-pub fn plan_access_files(settings: &NodeSettings) -> [PlannedFile; 3] {
+pub fn plan_access_files(settings: &CardNodeSettings) -> [PlannedFile; 3] {
     let network = settings.network.as_ref().map(|network| networkd_config(network, settings.wifi.is_some()));
     let file = |path, content, mode| PlannedFile { path, content, mode };
     [
@@ -87,7 +87,7 @@ pub fn plan_access_files(settings: &NodeSettings) -> [PlannedFile; 3] {
     ]
 }
 
-pub fn plan_wifi_file(settings: &NodeSettings) -> PlannedFile {
+pub fn plan_wifi_file(settings: &CardNodeSettings) -> PlannedFile {
     PlannedFile {
         path: WIFI_CONFIG_FILE,
         content: settings.wifi.as_ref().map(wpa_supplicant_config),
@@ -96,7 +96,7 @@ pub fn plan_wifi_file(settings: &NodeSettings) -> PlannedFile {
 }
 
 /// Returns the value of `address` in the agent's `config.toml`.
-pub fn agent_address(settings: &NodeSettings) -> Option<std::net::IpAddr> {
+pub fn agent_address(settings: &CardNodeSettings) -> Option<std::net::IpAddr> {
     settings.network.as_ref()?.addresses.first().map(|net| net.addr())
 }
 
@@ -131,7 +131,7 @@ pub fn find_added_agent_settings(agent_config: &str, applied_text: &str) -> toml
     settings
 }
 
-fn agent_config(settings: &NodeSettings, mut table: toml::Table) -> Result<String, toml::ser::Error> {
+fn agent_config(settings: &CardNodeSettings, mut table: toml::Table) -> Result<String, toml::ser::Error> {
     let agent = AgentSettings {
         address: agent_address(settings),
         cluster_secret: settings.cluster_secret.as_deref(),
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn image_builder_knows_all_planned_files() {
-        let plan = plan_first_boot(&NodeSettings::default(), "x", toml::Table::new()).unwrap();
+        let plan = plan_first_boot(&CardNodeSettings::default(), "x", toml::Table::new()).unwrap();
         assert!(plan.files.iter().all(|file| card_settings::FIRST_BOOT_FILES.contains(&file.path)));
     }
 }

@@ -1,0 +1,389 @@
+//! The tasks that run only on the Raft leader: controllers, scheduler, certificate signer and the selection
+//! of voters.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use certificate_rules::SiteSnapshot;
+use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
+use futures::FutureExt;
+use problem_kinds::FaultRegistry;
+use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn};
+use sys::task_span;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+use crate::health::node_health::NodeHealth;
+use crate::keys::cluster_keys::ClusterKeys;
+use crate::keys::maintenance::maintain_cluster_keys;
+use crate::leader::added_ipv6_ranges::store_ipv6_ranges;
+use crate::leader::addon_updates::keep_addons_updated;
+use crate::leader::renumbering::keep_objects_in_wanted_ranges;
+use crate::options::ControlPlaneOptions;
+use crate::peers::node_client;
+use crate::settings::ControlPlaneSettings;
+use crate::state::lease_store::LeaseStore;
+use cluster::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
+
+/// A learner has caught up if it lacks at most this many log entries.
+const MAX_LOG_LAG_OF_VOTERS: u64 = 64;
+/// How often the leader selects the voters. A selection reads all members, so it is too expensive for each
+/// heartbeat.
+const VOTER_SELECTION_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the leader checks whether system objects were deleted and have to be restored.
+const SYSTEM_OBJECTS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Prefix of the store's keys for Node objects.
+const NODE_KEY_PREFIX: &str = "/registry/core/nodes/";
+/// How long a member without a Node object may be unhealthy before it is removed. A node that has just joined
+/// creates its Node object within seconds.
+const REMOVE_STALE_MEMBER_AFTER: Duration = Duration::from_secs(120);
+/// Pause after a failed operation.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs the leader's tasks. It is cheap to clone.
+#[derive(Clone)]
+pub struct LeaderTasks {
+    pub api_server: apiserver::ApiServer,
+    pub store: Store,
+    /// Contains the Leases.
+    pub lease_store: Arc<LeaseStore>,
+    pub roster: MemberRoster,
+    pub node_health: NodeHealth,
+    pub settings: ControlPlaneSettings,
+    /// The settings that all nodes share, such as address ranges.
+    pub cluster_settings: cluster::join::ClusterNetworks,
+    pub options: Arc<ControlPlaneOptions>,
+    pub cluster_keys: ClusterKeys,
+    /// The certificates of the cluster's CAs in PEM.
+    pub ca_certificates: watch::Receiver<String>,
+    pub faults: FaultRegistry,
+    pub sites: watch::Sender<SiteSnapshot>,
+}
+
+impl LeaderTasks {
+    /// Starts the tasks whenever this node becomes the leader, and stops them when it no longer leads.
+    pub async fn run_while_leading(self, mut is_leading: watch::Receiver<bool>, shutdown: CancellationToken) {
+        loop {
+            tokio::select! {
+                biased;
+                () = shutdown.cancelled() => return,
+                became_leader = is_leading.wait_for(|l| *l) => if became_leader.is_err() { return },
+            }
+            tracing::debug!("became leader");
+            let term_end = shutdown.child_token();
+            let mut tasks = self.spawn_tasks(&term_end);
+            let task_failed = tokio::select! {
+                // The tasks also end at a shutdown, which is not a failure.
+                biased;
+                () = shutdown.cancelled() => false,
+                _ = is_leading.wait_for(|l| !*l) => false,
+                has_failed = wait_for_failed_task(&mut tasks) => has_failed,
+            };
+            term_end.cancel();
+            while tasks.join_next().await.is_some() {}
+            // The hosts can have other owners when this node leads again.
+            self.sites.send_replace(SiteSnapshot::default());
+            if task_failed {
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+            tracing::debug!("lost leadership");
+        }
+    }
+
+    fn spawn_tasks(&self, term_end: &CancellationToken) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        let member_names = self.roster.get().iter().map(|m| m.name.clone()).collect();
+        let lease_store: Arc<dyn Kv> = self.lease_store.clone();
+        spawn_for_term(
+            &mut tasks,
+            term_end,
+            self.node_health.clone().follow_heartbeats(lease_store, member_names),
+        );
+        spawn_for_term(&mut tasks, term_end, self.clone().manage_voters());
+        spawn_for_term(&mut tasks, term_end, keep_objects_in_wanted_ranges(self.store.clone()));
+        spawn_for_term(
+            &mut tasks,
+            term_end,
+            maintain_cluster_keys(self.cluster_keys.clone(), self.node_health.clone()),
+        );
+        spawn_for_term(
+            &mut tasks,
+            term_end,
+            registry::maintain_registry_objects(
+                self.api_server.in_process_client(node_client::system_user()),
+                self.roster.subscribe(),
+            ),
+        );
+        let (this, cancel) = (self.clone(), term_end.clone());
+        let mut ca_certificates = self.ca_certificates.clone();
+        let mut volume_defaults = self.options.volume_defaults.clone();
+        spawn_for_term(&mut tasks, term_end, async move {
+            loop {
+                ca_certificates.mark_unchanged();
+                volume_defaults.mark_unchanged();
+                while let Err(error) = store_ipv6_ranges(&this.cluster_keys.kv, &this.cluster_settings).await
+                {
+                    tracing::warn!(error = format_args!("{error:#}"), "cannot update cluster settings yet");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                while let Err(error) = this.api_server.bootstrap().await {
+                    tracing::warn!(%error, "cannot create system objects yet");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                let cancel = cancel.child_token();
+                let client = this.api_server.in_process_client(node_client::system_user());
+                let has_registry = registry::is_registry_enabled(client.clone()).await.unwrap_or_default();
+                tokio::select! {
+                    () = this.run_controllers_and_scheduler(has_registry, cancel.clone()) => return,
+                    () = this.restore_system_objects() => return,
+                    // The controllers have to give pods the new CA's certificate.
+                    Ok(()) = ca_certificates.changed() => cancel.cancel(),
+                    Ok(()) = volume_defaults.changed() => cancel.cancel(),
+                    // The registry takes its port from load balancers, and returns it.
+                    () = registry::wait_for_registry_change(client, has_registry) => cancel.cancel(),
+                }
+            }
+        });
+        tasks
+    }
+
+    /// Creates the API's own objects again when they were deleted, for example by `kubectl delete service
+    /// --all`.
+    async fn restore_system_objects(&self) {
+        loop {
+            tokio::time::sleep(SYSTEM_OBJECTS_CHECK_INTERVAL).await;
+            if let Err(error) = self.api_server.ensure_system_objects().await {
+                tracing::debug!(%error, "cannot restore system objects yet");
+            }
+        }
+    }
+
+    async fn run_controllers_and_scheduler(&self, has_registry: bool, cancel: CancellationToken) {
+        let client = self.api_server.in_process_client(node_client::system_user());
+        let mut reserved_ports = controllers::ReservedPort::of_all_nodes(
+            self.settings.api_port,
+            self.settings.kubelet_port,
+            self.settings.status_port,
+        );
+        if has_registry {
+            reserved_ports.push(controllers::ReservedPort {
+                port: registry::REGISTRY_PORT,
+                holder: "the image registry",
+            });
+        }
+        let roster = self.roster.clone();
+        let config = controllers::ControllerManagerConfig {
+            joined_without_vote: controllers::NodePredicate(Arc::new(move |name| {
+                roster.joined_without_vote(name)
+            })),
+            only_api_controllers: !self.options.run_controllers,
+            reserved_ports,
+            volume_defaults: *self.options.volume_defaults.borrow(),
+            load_balancer: self.settings.load_balancer,
+            node_monitor_grace: self.settings.node_monitor_grace,
+            pod_eviction_timeout: self.settings.pod_eviction_timeout,
+            api_addresses: self.options.api_addresses.clone(),
+            faults: self.faults.clone(),
+            ca_pem: self.ca_certificates.borrow().clone(),
+            cluster_cidrs: self.cluster_settings.cluster_cidrs(),
+            ..controllers::ControllerManagerConfig::new(
+                self.cluster_settings.cluster_cidr,
+                self.settings.api_port,
+            )
+        };
+        let scheduler_config = scheduler::SchedulerConfig::default();
+        let (queue_metrics, scheduler_metrics) = (config.metrics.clone(), scheduler_config.metrics.clone());
+        self.api_server.set_component_metrics(move |text| {
+            queue_metrics.append_to(text);
+            scheduler_metrics.append_to(text);
+        });
+        let signer =
+            crate::keys::csr_signer::run_csr_signer(Arc::new(self.cluster_keys.kv.clone()), client.clone());
+        let signer = run_unless(!self.options.run_controllers, signer);
+        let addons = keep_addons_updated(client.clone(), self.settings.addons, self.cluster_keys.kv.clone());
+        // Without nodes, no pods can run.
+        let has_nodes = self.options.api_addresses.is_empty();
+        let addons = run_unless(!has_nodes, addons);
+        let ingress_controller = ingress::run_ingress_controller(
+            client.clone(),
+            self.settings.ingress_ports,
+            self.faults.clone(),
+            self.sites.clone(),
+        );
+        let ingress_controller = run_unless(!has_nodes, ingress_controller);
+        let [controller_pods, scheduler_pods] = controllers::watch_pods(client.clone());
+        let controllers = controllers::run(config, client.clone(), controller_pods, cancel.clone());
+        let scheduler = scheduler::run(scheduler_config, client, scheduler_pods, cancel.clone());
+        let scheduler = run_unless(!self.options.run_scheduler, scheduler);
+        // None of these should ever end. If one does, all are restarted, because a cluster with only some of
+        // them misbehaves.
+        let (component, error) = tokio::select! {
+            result = controllers => ("controllers", result.err().map(|e| e.to_string())),
+            result = scheduler => ("scheduler", result.err().map(|e| e.to_string())),
+            () = signer => ("signer", None),
+            () = addons => ("add-ons", None),
+            () = ingress_controller => ("ingress controller", None),
+        };
+        if cancel.is_cancelled() {
+            return;
+        }
+        let error = error.as_ref().map(tracing::field::display);
+        tracing::error!(component = %component, error, "component of the leader stopped unexpectedly");
+    }
+
+    /// Selects the voters regularly, after each change of the member list, and while a learner catches up.
+    async fn manage_voters(self) {
+        let mut status = self.store.status();
+        let mut members = self.roster.subscribe();
+        loop {
+            let membership = self.raft_membership(&status.borrow_and_update().clone());
+            if let Some(change) = plan_membership_change(&membership) {
+                let new_voters = match &change {
+                    MembershipChange::SetVoters(voters) => Some(self.node_names(voters)),
+                    MembershipChange::AddLearner(_) | MembershipChange::RemoveLearner(_) => None,
+                };
+                match self.store.change_membership(to_store_change(change, &membership)).await {
+                    Ok(()) => {
+                        if let Some(voters) = new_voters {
+                            tracing::info!(%voters, "changed voters");
+                        }
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot change Raft membership yet");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
+                continue;
+            }
+            self.remove_stale_members().await;
+            // The single learner of an only voter stays a learner.
+            let is_promoting =
+                !membership.learners.is_empty() && membership.voters.len() + membership.learners.len() > 2;
+            tokio::select! {
+                changed = status.changed(), if is_promoting => if changed.is_err() { return },
+                _ = members.changed() => {}
+                () = tokio::time::sleep(VOTER_SELECTION_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Removes members that are offline and whose Node object was deleted. Otherwise they would count when
+    /// the number of voters is chosen.
+    async fn remove_stale_members(&self) {
+        let own_raft_id = self.store.status().borrow().id;
+        for member in self.roster.get().iter().filter(|member| member.id != own_raft_id) {
+            let is_offline = self
+                .node_health
+                .healthy_or_unhealthy_for(&member.name)
+                .1
+                .is_some_and(|duration| duration >= REMOVE_STALE_MEMBER_AFTER);
+            let (key, node) =
+                (format!("{MEMBER_KEY_PREFIX}{}", member.name), format!("{NODE_KEY_PREFIX}{}", member.name));
+            let record = self.store.get(&key).filter(|_| is_offline && self.store.get(&node).is_none());
+            let Some(record) = record else { continue };
+            let writes = vec![
+                KvWrite { key, precondition: Precondition::ModRevision(record.mod_revision), value: None },
+                KvWrite { key: node, precondition: Precondition::Absent, value: None },
+            ];
+            match self.store.commit(Txn { writes }).await {
+                Ok(_) => tracing::info!(node = %member.name, "removed offline node from cluster"),
+                Err(error) => {
+                    tracing::debug!(node = %member.name, %error, "cannot remove offline node from cluster yet")
+                }
+            }
+        }
+    }
+
+    /// The names of these members, separated by commas.
+    fn node_names(&self, raft_ids: &BTreeSet<u64>) -> String {
+        let members = self.roster.get();
+        let names = members.iter().filter(|member| raft_ids.contains(&member.id));
+        names.map(|member| member.name.as_str()).collect::<Vec<_>>().join(",")
+    }
+
+    fn raft_membership(&self, status: &StoreStatus) -> RaftMembership {
+        let is_caught_up = |id: u64| {
+            let progress = status.progress.iter().find(|p| p.id == id);
+            id == status.id
+                || progress.is_some_and(|p| {
+                    p.recent_active && p.matched + MAX_LOG_LAG_OF_VOTERS >= status.last_index
+                })
+        };
+        let members = self.roster.get();
+        let candidates = members.iter().map(|member| {
+            let (healthy_for, unhealthy_for) = self.node_health.healthy_or_unhealthy_for(&member.name);
+            // A member gets a vote only when it could also read the cluster's state as the leader.
+            let may_start_voting = status.voters.contains(&member.id) || self.cluster_keys.can_lead(member);
+            VoterCandidate {
+                raft_id: member.id,
+                may_vote: member.vote,
+                healthy_for: healthy_for.filter(|_| may_start_voting),
+                unhealthy_for,
+                is_log_caught_up: is_caught_up(member.id),
+            }
+        });
+        RaftMembership {
+            leader_id: status.id,
+            voters: status.voters.iter().copied().collect(),
+            learners: status.learners.iter().copied().collect(),
+            candidates: candidates.collect(),
+            voter_replacement_delay: self.settings.voter_replacement_delay,
+        }
+    }
+}
+
+/// Waits until one of the leader's tasks ends or panics, which should not happen. The caller then restarts
+/// all of them.
+async fn wait_for_failed_task(tasks: &mut JoinSet<()>) -> bool {
+    let result = tasks.join_next().await;
+    let error = result.and_then(Result::err);
+    let error = error.as_ref().map(tracing::field::display);
+    tracing::error!(error, "task of the leader stopped unexpectedly, restarting all of them");
+    true
+}
+
+/// Spawns a task that stops at the end of the leader's term.
+fn spawn_for_term(
+    tasks: &mut JoinSet<()>,
+    term_end: &CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let (term, span) = (term_end.clone(), task_span(&task));
+    let run = async move {
+        tokio::select! {
+            // If both end at once, the end of the term wins: the task has not failed then.
+            biased;
+            () = term.cancelled() => {}
+            () = task => {}
+        }
+    };
+    tasks.spawn(run.instrument(span).boxed());
+}
+
+/// Runs a future, or waits forever if it is disabled.
+async fn run_unless<T>(is_disabled: bool, work: impl Future<Output = T>) -> T {
+    if is_disabled {
+        // An unread shared watch in the future would block its other readers.
+        drop(work);
+        return std::future::pending().await;
+    }
+    work.await
+}
+
+fn to_store_change(change: MembershipChange, membership: &RaftMembership) -> RaftMembershipChange {
+    match change {
+        MembershipChange::AddLearner(id) => RaftMembershipChange::AddLearner(id),
+        MembershipChange::RemoveLearner(id) => RaftMembershipChange::Remove(vec![id]),
+        MembershipChange::SetVoters(voters) => {
+            let learners: BTreeSet<u64> = membership.learners.difference(&voters).copied().collect();
+            RaftMembershipChange::Set {
+                voters: voters.into_iter().collect(),
+                learners: learners.into_iter().collect(),
+            }
+        }
+    }
+}
