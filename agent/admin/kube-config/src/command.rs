@@ -432,9 +432,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         }
         KubeConfigCommand::Completion { shell } => print!("{}", shell.script()),
         KubeConfigCommand::Complete { words } => {
-            let mut program = define_program();
-            program.build();
-            completion::suggest(&program, words).iter().for_each(|line| println!("{line}"));
+            completion::suggest(define_program(), words).iter().for_each(|line| println!("{line}"));
         }
     }
     Ok(ExitCode::SUCCESS)
