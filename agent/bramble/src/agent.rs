@@ -37,6 +37,7 @@ use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterNetworks, JoinToken};
 use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey};
+use node_address::{CableReturnTimer, CableStatus};
 use parking_lot::RwLock;
 use problem_kinds::NodeFault;
 use runtime::{ContainerRuntime, LibcontainerRuntime};
@@ -44,9 +45,8 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::config::AgentConfig;
-use crate::node::running_node::{NodeStartConfig, RunningNode};
+use crate::node::running_node::{NodeSetup, NodeStartConfig, RunningNode};
 use crate::ports::listeners::NodeListeners;
-use node_address::{CableReturnTimer, CableStatus};
 
 /// Where Helm and other clients look for a kubeconfig if root runs them.
 const ROOT_KUBECONFIG: &str = "/root/.kube/config";
@@ -287,16 +287,19 @@ impl NodeAgent {
     ) -> Result<RunningNode> {
         self.files.activate_pending_store(state.member.id)?;
         self.remove_overlapping_network(&state).await;
-        let start_config = NodeStartConfig {
+        let node = NodeSetup {
             config: Arc::new(self.config.for_start(&self.settings).await),
             settings: self.settings.clone(),
+            files: self.files.clone(),
+            state,
+            restart_request: self.restart_request.clone(),
+        };
+        let start_config = NodeStartConfig {
+            node,
             runtime: self.runtime.clone(),
             image_sharing: self.runtime.image_sharing(),
             loaded_images: self.runtime.loaded_images(),
-            files: self.files.clone(),
             ports,
-            state,
-            restart_request: self.restart_request.clone(),
         };
         RunningNode::start(start_config, bootstrap).await
     }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use apiserver::ApiServer;
 use cluster::join::{CHANNEL_BINDING_LENGTH, TLS_EXPORTER_LABEL};
+use cluster::member_roster::MemberRoster;
 use cluster::pki;
 use rustls::ServerConfig;
 use store::{RaftRole, Store};
@@ -41,7 +42,6 @@ use crate::peers::member_stream::MemberStreamHandlers;
 use crate::peers::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::peers::raft_transport;
 use client_connection::ClientConnection;
-use cluster::member_roster::MemberRoster;
 use http_server::{HANDSHAKE_TIMEOUT, HttpConnectionSettings, MAX_BUFFER_BYTES, poll_when_woken, serve_http};
 
 /// Maximum number of client connections that are served or forwarded at the same time. Further ones wait in

@@ -22,6 +22,8 @@ use agent_socket::KeyCommand;
 use anyhow::{Result, ensure};
 use axum::body::Body;
 use certificate_rules::SiteSnapshot;
+use cluster::member_roster::MemberRoster;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use cluster::pki;
 use futures::future::BoxFuture;
 use http::Request;
@@ -51,8 +53,6 @@ use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::node_stream::LeaderDialer;
 use crate::recovery::state_backup::StateExporter;
 use crate::settings::ControlPlaneSettings;
-use cluster::member_roster::MemberRoster;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 /// The version that the API reports. Its behaviour and types are those of this Kubernetes version.
 pub const KUBERNETES_VERSION: &str = concat!("v1.36.0+bramble.", env!("CARGO_PKG_VERSION"));

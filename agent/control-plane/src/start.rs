@@ -5,7 +5,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use apiserver::ApiServer;
 use cluster::key_sync::NodeCertificates;
+use cluster::member_roster::MemberRoster;
 use cluster::members::newest_common_log_format;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
+use problem_kinds::FaultRegistry;
 use store::{Kv, Store, start_prioritized_runtime};
 use tcp_connections::ConnectionLimiter;
 use tokio::net::TcpListener;
@@ -46,9 +49,6 @@ use crate::state::encrypted_kv::EncryptedKv;
 use crate::state::lease_store::LeaseStore;
 use crate::state::node_storage_keys::NodeStorageKeys;
 use crate::{ControlPlane, ControlPlaneConfig, KUBERNETES_VERSION, TaskSpawner};
-use cluster::member_roster::MemberRoster;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
-use problem_kinds::FaultRegistry;
 
 impl ControlPlane {
     /// Starts the control plane. `bootstrap` is set if this creates a new cluster.
@@ -313,7 +313,9 @@ impl<'a> ControlPlaneStarter<'a> {
             faults: self.faults.clone(),
             sites: self.sites.clone(),
         };
-        self.tasks.spawn(leader_tasks.run_while_leading(self.is_leading.subscribe(), self.shutdown.clone()));
+        self.tasks.spawn(
+            self.shutdown.clone().run_until_cancelled_owned(leader_tasks.run(self.is_leading.subscribe())),
+        );
         self.raft_runtime.spawn(transfer_leadership_when_blocked(self.store.clone(), Handle::current()));
     }
 

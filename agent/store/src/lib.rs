@@ -24,6 +24,7 @@ mod replication;
 mod state_export;
 mod status;
 mod store;
+mod waits;
 mod wire;
 
 pub use disk::open_error::{FileDamage, StoreOpenError};
@@ -41,4 +42,5 @@ pub use replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError,
 pub use state_export::{create_empty_store_directory, create_store_directory};
 pub use status::{DiskWriteFailure, MemberProgress, RaftRole, StoreStatus};
 pub use store::{LOG_THREADS, Store, StoreConfig, WeakStore};
+pub use waits::{WATCH_RESTART_DELAY, run_while_leading, wait_for_change, wait_for_end_of_leadership};
 pub use wire::{DecodeError, KeyspaceSnapshot, LOG_FORMAT_VERSION};

@@ -6,11 +6,13 @@
 #[path = "../tests/pages/fake.rs"]
 mod fake;
 
-use fake::{FakeApi, WATCH_COUNT, event_object, node_object, pod_object, test_config, test_raft_status};
+use std::time::Duration;
+
 use jiff::{SignedDuration, Timestamp};
 use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use serde_json::{Value, json};
-use std::time::Duration;
+
+use fake::{FakeApi, WATCH_COUNT, event_object, node_object, pod_object, test_config, test_raft_status};
 
 /// A Deployment with one pod, and a Service.
 struct SampleApplication {

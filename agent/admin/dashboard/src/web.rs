@@ -9,6 +9,18 @@ pub(crate) mod sign_in;
 mod status_json;
 pub(crate) mod text_access;
 
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Query, Request, State};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use http::{HeaderValue, Method, StatusCode, header};
+use jiff::Timestamp;
+use prometheus_text::MetricsText;
+use tokio::sync::Semaphore;
+
 use crate::data::monitoring::MonitoringClient;
 use crate::data::page_data::PageData;
 use crate::filter::RowFilter;
@@ -19,16 +31,6 @@ use crate::status::sanitize_raft_status;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::{RequiredPermission, TokenClient, TokenError};
 use crate::{AppendMetrics, DashboardConfig, metrics};
-use axum::Router;
-use axum::extract::{Query, Request, State};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use http::{HeaderValue, Method, StatusCode, header};
-use jiff::Timestamp;
-use prometheus_text::MetricsText;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// Forbids content from other servers, inline scripts and styles, and embedding in frames.
 const CONTENT_SECURITY_POLICY: &str =

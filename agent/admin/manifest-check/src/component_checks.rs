@@ -8,12 +8,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use kube_core::params::ListParams;
 use resources::rules::ingress_classes::DEFAULT_CERTIFICATE_ANNOTATION;
 
-use crate::findings::{FindingList, InputObject};
+use crate::findings::{FindingCode, FindingList, FindingMessage, InputObject};
 use crate::trial_cluster::TrialCluster;
 use crate::{ManifestCheckError, TargetClusterSettings};
 
 const MISSING_OBJECT_REMEDY: &str = "create it too, or add it to the manifests to have it checked";
-const SELF_SIGNED_TEXT: &str = "has a self-signed certificate";
 
 pub(crate) async fn check_objects(
     cluster: &TrialCluster,
@@ -22,7 +21,7 @@ pub(crate) async fn check_objects(
     findings: &mut FindingList,
 ) -> Result<(), ManifestCheckError> {
     let client = &cluster.client;
-    let mut add = |status, object: &ObjectReference, message, remedy: &str| {
+    let mut add = |status, object: &ObjectReference, message: FindingMessage, remedy: &str| {
         // Later objects replace earlier ones with the same name.
         let Some(input) = objects.iter().rfind(|input| refers_to(object, input)) else { return };
         if status == FindingStatus::Problem {
@@ -36,14 +35,16 @@ pub(crate) async fn check_objects(
     for RouteFinding { object, kind, message } in
         ingress::find_route_problems(client, settings.ingress_ports).await?
     {
+        let message = FindingMessage { code: FindingCode::Route(kind.clone()), text: message };
         match kind {
             // A default certificate that is missing or invalid has one finding, instead of one for each host.
-            RouteFindingKind::Difference if has_default_certificate && message.contains(SELF_SIGNED_TEXT) => {
-            }
+            RouteFindingKind::SelfSigned if has_default_certificate => {}
             RouteFindingKind::NotServed => add(FindingStatus::Problem, &object, message, ""),
-            RouteFindingKind::Difference => add(FindingStatus::Warning, &object, message, ""),
+            RouteFindingKind::Difference | RouteFindingKind::SelfSigned | RouteFindingKind::OtherClass(_) => {
+                add(FindingStatus::Warning, &object, message, "")
+            }
             RouteFindingKind::MissingCertificate => add(FindingStatus::Unknown, &object, message, ""),
-            RouteFindingKind::MissingObject => {
+            RouteFindingKind::MissingObject | RouteFindingKind::NoServedGateway => {
                 add(FindingStatus::Unknown, &object, message, MISSING_OBJECT_REMEDY)
             }
         }
@@ -56,7 +57,7 @@ pub(crate) async fn check_objects(
             PredictedEffect::NeedsPreparation => FindingStatus::Warning,
             PredictedEffect::Unknown => FindingStatus::Unknown,
         };
-        add(status, &object, message, remedy);
+        add(status, &object, message.into(), remedy);
     }
     let config_maps = ResourceApi::<ConfigMap>::namespaced(client.clone(), "kube-system");
     for config_map in config_maps.list(&ListParams::default()).await?.items {
@@ -66,7 +67,7 @@ pub(crate) async fn check_objects(
             add(
                 FindingStatus::Problem,
                 &object,
-                message,
+                message.into(),
                 "remove the line, or forward the domain to a DNS server of your own",
             );
         }

@@ -1,13 +1,33 @@
 //! Collects findings, each with the file and the object that it concerns.
 
 use agent_socket::{FindingStatus, ManifestFinding};
+use ingress::RouteFindingKind;
 use manifests::{InvalidDocument, ManifestObject, ObjectId};
 use resources::str_at;
 use serde_json::Value;
 
-pub(crate) const API_REFUSAL_PREFIX: &str = "the API refuses it: ";
 pub(crate) const INVALID_OBJECT_REMEDY: &str = "correct the object, or leave it out";
-pub(crate) const MISSING_ADDON_PREFIX: &str = "needs the add-on ";
+
+/// Tells later checks what a finding means, so that they do not depend on its wording.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum FindingCode {
+    ApiRefusal,
+    /// Has the name of the add-on.
+    MissingAddon(&'static str),
+    Route(RouteFindingKind),
+    Other,
+}
+
+pub(crate) struct FindingMessage {
+    pub code: FindingCode,
+    pub text: String,
+}
+
+impl From<String> for FindingMessage {
+    fn from(text: String) -> Self {
+        Self { code: FindingCode::Other, text }
+    }
+}
 
 /// An object with the name of its file.
 #[derive(Debug)]
@@ -38,11 +58,18 @@ impl InputObject {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct FindingList(Vec<ManifestFinding>);
+pub(crate) struct FindingList(Vec<(FindingCode, ManifestFinding)>);
 
 impl FindingList {
     /// `remedy` is empty if the message has it.
-    pub(crate) fn add(&mut self, status: FindingStatus, input: &InputObject, message: String, remedy: &str) {
+    pub(crate) fn add(
+        &mut self,
+        status: FindingStatus,
+        input: &InputObject,
+        message: impl Into<FindingMessage>,
+        remedy: &str,
+    ) {
+        let FindingMessage { code, text: message } = message.into();
         let finding = ManifestFinding {
             status,
             file: input.file.clone(),
@@ -52,8 +79,8 @@ impl FindingList {
             further_objects: Vec::new(),
         };
         // Each path of an Ingress repeats the problem of its Service.
-        if !self.0.contains(&finding) {
-            self.0.push(finding);
+        if !self.iter_mut().any(|known| *known == finding) {
+            self.0.push((code, finding));
         }
     }
 
@@ -62,11 +89,13 @@ impl FindingList {
         &mut self,
         status: FindingStatus,
         input: &InputObject,
-        message: String,
+        message: impl Into<FindingMessage>,
         remedy: &str,
     ) {
-        let object = input.object.id.to_string();
-        match self.0.iter_mut().find(|finding| finding.status == status && finding.message == message) {
+        let (object, message) = (input.object.id.to_string(), message.into());
+        let known =
+            self.iter_mut().find(|finding| finding.status == status && finding.message == message.text);
+        match known {
             Some(finding)
                 if finding.object.iter().chain(&finding.further_objects).any(|known| *known == object) => {}
             Some(finding) => finding.further_objects.push(object),
@@ -76,28 +105,42 @@ impl FindingList {
 
     /// Adds a finding that can concern many files. The first one lists the others.
     pub(crate) fn add_file_once(&mut self, status: FindingStatus, file: &str, message: &str, remedy: &str) {
-        match self.0.iter_mut().find(|finding| finding.message == message) {
+        let known = self.iter_mut().find(|finding| finding.message == message);
+        match known {
             Some(finding) => finding.further_objects.push(file.to_owned()),
-            None => self.0.push(ManifestFinding::for_file(status, file, message.to_owned(), remedy)),
+            None => self.0.push((
+                FindingCode::Other,
+                ManifestFinding::for_file(status, file, message.to_owned(), remedy),
+            )),
         }
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ManifestFinding> {
+        self.0.iter_mut().map(|(_, finding)| finding)
+    }
+
+    pub(crate) fn iter_mut_with_codes(
+        &mut self,
+    ) -> impl Iterator<Item = &mut (FindingCode, ManifestFinding)> {
         self.0.iter_mut()
     }
 
-    pub(crate) fn retain(&mut self, is_kept: impl FnMut(&ManifestFinding) -> bool) {
+    pub(crate) fn retain(&mut self, is_kept: impl FnMut(&(FindingCode, ManifestFinding)) -> bool) {
         self.0.retain(is_kept);
     }
 
     pub(crate) fn add_invalid_document(&mut self, file: &str, error: &InvalidDocument) {
         let remedy = "correct the document, or remove it if it is not a Kubernetes object";
-        self.0.push(ManifestFinding::for_file(FindingStatus::Problem, file, error.to_string(), remedy));
+        self.0.push((
+            FindingCode::Other,
+            ManifestFinding::for_file(FindingStatus::Problem, file, error.to_string(), remedy),
+        ));
     }
 
     /// Problems come last, where a terminal shows them.
-    pub(crate) fn into_sorted(mut self) -> Vec<ManifestFinding> {
-        self.0.sort_by(|a, b| (a.status, &a.file, &a.object).cmp(&(b.status, &b.file, &b.object)));
-        self.0
+    pub(crate) fn into_sorted(self) -> Vec<ManifestFinding> {
+        let mut findings = Vec::from_iter(self.0.into_iter().map(|(_, finding)| finding));
+        findings.sort_by(|a, b| (a.status, &a.file, &a.object).cmp(&(b.status, &b.file, &b.object)));
+        findings
     }
 }

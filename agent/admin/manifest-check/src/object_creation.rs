@@ -8,9 +8,7 @@ use http::{Method, StatusCode};
 use manifests::{ADDONS, Addon, KindResolver, ManifestObject, ObjectError, ObjectId};
 use serde_json::{Value, json};
 
-use crate::findings::{
-    API_REFUSAL_PREFIX, FindingList, INVALID_OBJECT_REMEDY, InputObject, MISSING_ADDON_PREFIX,
-};
+use crate::findings::{FindingCode, FindingList, FindingMessage, INVALID_OBJECT_REMEDY, InputObject};
 use crate::input::hidden_values::{VARIABLE_REMEDY, has_untyped_variable};
 use crate::input::releases::{find_chart_values, is_unrendered};
 use crate::k3s::cert_manager::is_cert_manager_object;
@@ -86,7 +84,10 @@ impl<'a> ObjectCreator<'a> {
         self.findings.add_once(
             FindingStatus::Warning,
             input,
-            format!("{MISSING_ADDON_PREFIX}{}", addon.name),
+            FindingMessage {
+                code: FindingCode::MissingAddon(addon.name),
+                text: format!("needs the add-on {}", addon.name),
+            },
             &remedy,
         );
         if self.enabled_addons.insert(addon.name) {
@@ -221,7 +222,7 @@ impl<'a> ObjectCreator<'a> {
                 return Ok(true);
             }
             let message = refusal_message(&response);
-            if field_validation == "Strict" && message.contains("strict decoding error") {
+            if field_validation == "Strict" && message.text.contains("strict decoding error") {
                 field_validation = "Ignore";
                 self.findings.add(
                     FindingStatus::Problem,
@@ -237,7 +238,8 @@ impl<'a> ObjectCreator<'a> {
                 };
                 self.findings.add(FindingStatus::Problem, input, message, remedy);
             } else if is_type_error(&response) && has_untyped_variable(content) {
-                let message = format!("cannot be checked without the values of its variables: {message}");
+                let message =
+                    format!("cannot be checked without the values of its variables: {}", message.text);
                 self.findings.add(FindingStatus::Unknown, input, message, VARIABLE_REMEDY);
                 return Ok(false);
             } else {
@@ -303,11 +305,12 @@ fn remove_refused_cluster_ips(service: &mut Value, response: &TrialResponse) -> 
 
 /// Built-in kinds fail to decode, and custom kinds fail their schema.
 fn is_type_error(response: &TrialResponse) -> bool {
-    response.code == StatusCode::BAD_REQUEST || refusal_message(response).contains("must be of type")
+    response.code == StatusCode::BAD_REQUEST || refusal_message(response).text.contains("must be of type")
 }
 
-fn refusal_message(response: &TrialResponse) -> String {
-    format!("{API_REFUSAL_PREFIX}{}", response.body["message"].as_str().unwrap_or_default())
+fn refusal_message(response: &TrialResponse) -> FindingMessage {
+    let text = format!("the API refuses it: {}", response.body["message"].as_str().unwrap_or_default());
+    FindingMessage { code: FindingCode::ApiRefusal, text }
 }
 
 fn group_and_kind(id: &ObjectId) -> GroupAndKind {

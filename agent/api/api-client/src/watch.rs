@@ -12,6 +12,7 @@ mod store;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -154,7 +155,30 @@ where
     {
         let (store, mut listed_objects) = (store.clone(), HashMap::new());
         self.into_stream().filter_map(move |event| {
-            ready(event.is_ok_and(|event| store.apply_event(event, &mut listed_objects)).then_some(()))
+            ready(
+                event
+                    .is_ok_and(|event| store.apply_event(event, &mut listed_objects, Arc::new))
+                    .then_some(()),
+            )
+        })
+    }
+
+    /// Like [`Self::store_in`], for a kind that may not be installed. The store is then ready and empty.
+    pub fn store_converted_in<T: Send + Sync + 'static, F: Fn(K) -> Arc<T> + Send + 'static>(
+        self,
+        store: &ObjectStore<T>,
+        convert: F,
+    ) -> impl Stream<Item = ()> + Send + use<K, T, F> {
+        let (store, mut listed_objects) = (store.clone(), HashMap::new());
+        self.optional().into_stream().filter_map(move |event| {
+            let is_changed = match event {
+                Ok(event) => store.apply_event(event, &mut listed_objects, &convert),
+                Err(ListWatchError::InitialListFailed(error)) => {
+                    error.status_code() == Some(404) && store.mark_kind_missing()
+                }
+                Err(_) => false,
+            };
+            ready(is_changed.then_some(()))
         })
     }
 

@@ -77,15 +77,28 @@ pub struct CelProgram {
     can_return_bool: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CelCompileError {
+    #[error("the expression is longer than {MAX_EXPRESSION_BYTES} bytes")]
+    TooLong,
+    /// The text has the line and the column.
+    #[error("{0}")]
+    Invalid(String),
+}
+
 impl CelProgram {
     /// Parses and checks an expression that can refer to these variables. A variable without a schema is not
-    /// type-checked. Errors contain the line and column.
-    pub fn compile(source: &str, variables: &[(&str, Option<&StructuralSchema>)]) -> Result<Self, String> {
+    /// type-checked.
+    pub fn compile(
+        source: &str,
+        variables: &[(&str, Option<&StructuralSchema>)],
+    ) -> Result<Self, CelCompileError> {
         if source.len() > MAX_EXPRESSION_BYTES {
-            return Err(format!("the expression is longer than {MAX_EXPRESSION_BYTES} bytes"));
+            return Err(CelCompileError::TooLong);
         }
-        let format_error =
-            |(offset, message): (usize, String)| format_compile_error(source, offset, &message);
+        let format_error = |(offset, message): (usize, String)| {
+            CelCompileError::Invalid(format_compile_error(source, offset, &message))
+        };
         let root = parser::parse_expression(source).map_err(format_error)?;
         let schema = type_check::check_types(&root, variables).map_err(format_error)?;
         let can_return_bool = type_check::can_return_bool(&root, schema);

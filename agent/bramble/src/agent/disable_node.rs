@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use bramble_control_plane::recovery::ended_cluster::EndedClusterBackup;
 use bramble_control_plane::recovery::state_copies;
 use cluster::node_files::NodeMembershipState;
+use floating_address::NodeDeparture;
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
@@ -16,7 +17,6 @@ use crate::networking::service_connections;
 use crate::networking::sites::ingress_supervisor::remove_ingress;
 use crate::node::cluster_images;
 use crate::node::running_node::RunningNode;
-use floating_address::NodeDeparture;
 
 /// How long `disable-node --force` waits for the cluster to remove the node.
 const FORCED_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,11 +7,11 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use cluster::node_files::NodeMembershipState;
 use data_disk::UnsuitableFileSystem;
+use node_address::own_address;
 use problem_kinds::{FaultImpact, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 
 use super::NodeAgent;
 use crate::node::running_node::RunningNode;
-use node_address::own_address;
 
 impl NodeAgent {
     /// Executes `kube-config info`.

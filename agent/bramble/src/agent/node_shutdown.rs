@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api_client::node::REBOOTED_FROM_ANNOTATION;
 use api_client::{ApiClient, ResourceApi};
+use floating_address::NodeDeparture;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::Patch;
 use runtime::ContainerRuntime;
@@ -16,7 +17,6 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::NodeAgent;
-use floating_address::NodeDeparture;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster without a leader must not hold up the reboot.

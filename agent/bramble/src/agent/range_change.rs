@@ -7,11 +7,11 @@ use agent_socket::{ProgressReporter, RangeChange};
 use anyhow::{Context, Result};
 use cluster::join::ClusterNetworks;
 use cluster::node_files::NodeMembershipState;
+use node_address::is_address_in_ranges;
 use problem_kinds::{FaultImpact, NodeFault, ProblemKind};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
-use node_address::is_address_in_ranges;
 
 /// The leader writes each Service separately, which takes minutes for thousands of Services on a slow card.
 const RENUMBERING_TIMEOUT: Duration = Duration::from_secs(300);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use data_disk::DataLocks;
+use detectors::AgentRun;
 use runtime::LibcontainerRuntime;
 
 use crate::agent::NodeAgent;
@@ -12,7 +13,6 @@ use crate::agent::{admin_socket, data_gate};
 use crate::config::AgentConfig;
 use crate::process;
 use crate::process::preconditions::{InstanceLock, create_private_directory, require_root};
-use detectors::AgentRun;
 
 /// Runs the agent until the process receives a signal to stop.
 pub async fn run_agent(config_path: &Path) -> Result<()> {

@@ -7,10 +7,10 @@ use agent_socket::{
 };
 use anyhow::{Context, Result};
 use api_client::ApiClient;
+use problem_service::is_notifier_problem;
 use tokio::time::timeout;
 
 use super::NodeAgent;
-use problem_service::is_notifier_problem;
 
 /// After this time, a new member continues with closed status pages until the settings arrive.
 const FIRST_SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);

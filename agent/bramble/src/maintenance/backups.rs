@@ -22,14 +22,14 @@ use cluster::raft_status::RaftStatus;
 use kubelet::EvictionSignal;
 use local_volumes::{PeerStream, VolumeCopyService};
 use problem_kinds::FaultRegistry;
-use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use store::{
+    Kv, KvWrite, Precondition, StoreStatus, Txn, run_while_leading, wait_for_change,
+    wait_for_end_of_leadership,
+};
 use tokio::sync::watch;
 
 use crate::config::AgentConfig;
 use crate::node::cluster_images::registry_dir;
-use bramble_control_plane::leader::store_waits::{
-    run_while_leading, wait_for_change, wait_for_end_of_leadership,
-};
 
 pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     let eviction = config.eviction_config()?;

@@ -7,7 +7,7 @@ use bramble_control_plane::ControlPlane;
 use bramble_control_plane::peers::node_client::system_user;
 use site_certificates::CertificateController;
 
-use bramble_control_plane::leader::store_waits::run_while_leading;
+use store::run_while_leading;
 
 pub fn start_site_certificates(plane: &ControlPlane, data_dir: &Path) {
     let controller = CertificateController {

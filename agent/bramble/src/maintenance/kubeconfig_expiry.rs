@@ -5,9 +5,7 @@ use std::time::Duration;
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::peers::node_client::system_user;
 use problem_kinds::ProblemKind;
-use store::Kv;
-
-use bramble_control_plane::leader::store_waits::{run_while_leading, wait_for_change};
+use store::{Kv, run_while_leading, wait_for_change};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A kubeconfig gets close to its expiry without an event.

@@ -17,7 +17,7 @@ use settings_sync::{
 };
 use tokio::time::timeout;
 
-use bramble_control_plane::leader::store_waits::run_while_leading;
+use store::run_while_leading;
 
 /// The path on the kubelet's port.
 const REPORT_PATH: &str = "/machine/settings";

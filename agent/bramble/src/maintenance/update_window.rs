@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{AutoBackupRequest, ProblemList, ProgressReporter};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use api_client::ApiClient;
 use auto_backup::BackupService;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
@@ -18,17 +18,16 @@ use jiff::Timestamp;
 use machine_monitor::MachineReport;
 use problem_finder::ProblemFinder;
 use problem_kinds::FaultRegistry;
-use store::Kv;
+use store::{Kv, run_while_leading, wait_for_change};
 use tokio::sync::watch;
 use update_bundle::TrustedKeys;
 use upgrade::manual::direct_manual_upgrades;
 use upgrade::window::{
-    UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateWindowError, UpdateWindowRecord,
-    failing_window_fault, invalid_record_fault, list_all_problems,
+    HostError, UPDATE_WINDOW_STORE_KEY, UpdateBackup, UpdateDirector, UpdateHost, UpdateWindowError,
+    UpdateWindowRecord, failing_window_fault, invalid_record_fault, list_all_problems,
 };
 
 use crate::config::AgentConfig;
-use bramble_control_plane::leader::store_waits::{run_while_leading, wait_for_change};
 
 /// A step can fail briefly after a change of the leader.
 const STEP_FAULT_DELAY: Duration = Duration::from_secs(10 * 60);
@@ -131,25 +130,27 @@ impl UpdateHost for UpdateWindowTask {
         .await
     }
 
-    async fn load_index_and_keys(&self, setting: Option<String>) -> Result<(String, TrustedKeys), String> {
+    async fn load_index_and_keys(&self, setting: Option<String>) -> Result<(String, TrustedKeys), HostError> {
         let load = || {
             let index = upgrade::select_update_index(setting, Path::new("/"))?;
             let index = index.context("it has no update index; set the window again with --index ADDRESS")?;
             let keys = TrustedKeys::load_directory(Path::new(upgrade::UPDATE_KEYS_DIRECTORY));
             anyhow::Ok((index, keys.context("it needs the public key of the updates")?))
         };
-        sys::run_blocking(load).await.map_err(|error| format!("{} leads, but {error:#}", self.node_name))
+        Ok(sys::run_blocking(load)
+            .await
+            .map_err(|error| anyhow!("{} leads, but {error:#}", self.node_name))?)
     }
 
     async fn list_problems(&self) -> ProblemList {
         list_all_problems(|| self.problems.list()).await
     }
 
-    async fn create_client(&self) -> Result<ApiClient, String> {
-        self.access.create_client().await.map_err(|error| format!("{error:#}"))
+    async fn create_client(&self) -> Result<ApiClient, HostError> {
+        self.access.create_client().await.map_err(Into::into)
     }
 
-    async fn back_up(&self) -> Result<UpdateBackup, String> {
+    async fn back_up(&self) -> Result<UpdateBackup, HostError> {
         let progress = ProgressReporter::silent();
         let backup = async {
             // The leader is asked, because this node may have no replica with the settings.
@@ -159,11 +160,11 @@ impl UpdateHost for UpdateWindowTask {
             self.backups.run_command(AutoBackupRequest::Run, &progress).await?;
             Ok(UpdateBackup::StateAndVolumes)
         };
-        backup.await.map_err(|error| format!("{error:#}"))
+        backup.await.map_err(Into::into)
     }
 
-    async fn back_up_state(&self) -> Result<(), String> {
-        self.copy_state().await.map_err(|error| format!("{error:#}"))
+    async fn back_up_state(&self) -> Result<(), HostError> {
+        self.copy_state().await.map_err(Into::into)
     }
 
     fn report_progress(&self, message: &str) {

@@ -5,11 +5,9 @@ use std::time::Duration;
 use api_client::ApiClient;
 use bramble_control_plane::ControlPlane;
 use bramble_control_plane::peers::node_client::system_user;
-use store::{Kv, KvEvent, Revision};
+use store::{Kv, KvEvent, Revision, WATCH_RESTART_DELAY, run_while_leading, wait_for_change};
 use tokio::time::sleep;
 use volume_commands::{delete_unneeded_secrets, sync_volume_secrets};
-
-use bramble_control_plane::leader::store_waits::{WATCH_RESTART_DELAY, run_while_leading, wait_for_change};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A node erases data without an event in the API, so the leader asks the nodes.

@@ -9,16 +9,16 @@ use api_client::watch::WatchHealth;
 use cluster::join::ClusterNetworks;
 use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
+use dns::node::resolv_conf;
+use dns::node::resolver::{NodeResolver, restore_resolv_conf};
 use dns::{CustomNames, DnsConfig, DnsMetrics, DnsServer, DnsSockets, UpstreamServers};
 use forwarder::ForwarderLauncher;
+use pod_network::NodePodNetwork;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentConfig;
 use crate::networking::forwarder_process;
-use dns::node::resolv_conf;
-use dns::node::resolver::{NodeResolver, restore_resolv_conf};
-use pod_network::NodePodNetwork;
 
 const DNS_PORT: u16 = 53;
 

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, anyhow};
 use ipnet::Ipv4Net;
 use network::ConnectProgram;
 use parking_lot::Mutex;
+use pod_network::NodePodNetwork;
 use proxy::{
     ConnectMap, ConnectMapError, DirectServices, DnatError, DnatRuleCounters, DnatRules, DnatStatistics,
 };
 
 use crate::config::AgentConfig;
-use pod_network::NodePodNetwork;
 
 /// How the pods of this node connect to services.
 #[derive(Clone)]

@@ -14,27 +14,33 @@ use api_client::ApiClient;
 use api_client::watch::WatchHealth;
 use axum::body::Body;
 use bramble_control_plane::health::membership_loss::MembershipStatus;
+use bramble_control_plane::options::ControlPlaneOptions;
 use bramble_control_plane::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
+use bramble_control_plane::peers::raft_status::{RaftStatusMonitor, log_leader_changes};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
-use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
+use bramble_control_plane::{ClusterBootstrap, ControlPlane, ControlPlaneConfig, TaskSpawner};
 use cluster::join::ClusterNetworks;
 use cluster::member_roster::MemberRoster;
 use cluster::node_files::{NodeFiles, NodeMembershipState};
 use cluster::raft_status::RaftStatus;
+use floating_address::{FloatingAddresses, NodeDeparture};
 use home_network::HomeNetwork;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use ipnet::IpNet;
+use node_address::is_address_in_ranges;
+use peer_probes::PodPathProber;
+use pod_network::NodePodNetwork;
+use problem_service::{LedgerService, OwnOutageReport};
 use runtime::ContainerRuntime;
 use settings_sync::NodeSettings;
 use store::{Kv, Store};
+use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
-use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
 use crate::maintenance::certificates::start_site_certificates;
 use crate::maintenance::kubeconfig_expiry::start_kubeconfig_expiry_check;
-use crate::maintenance::settings::settings_report_router;
 use crate::maintenance::volume_secrets::start_volume_secrets;
 use crate::networking::service_connections::ServiceConnections;
 use crate::networking::sites::ingress_supervisor::IngressSupervisor;
@@ -42,14 +48,9 @@ use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
-use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
+use crate::ports::status_pages::NodeMetrics;
+use crate::ports::usage_reports::OwnUsageReport;
 use crate::ports::visitors::VisitorCheck;
-use floating_address::{FloatingAddresses, NodeDeparture};
-use node_address::is_address_in_ranges;
-use peer_probes::PodPathProber;
-use pod_network::NodePodNetwork;
-use problem_service::LedgerService;
-use problem_service::OwnOutageReport;
 
 /// How long a leaving node repeats its request until a new leader can answer. A leader that still needs the
 /// node's vote refuses only after a longer time, and that request is not repeated.
@@ -89,77 +90,57 @@ pub struct RunningNode {
 
 /// What [`RunningNode::start`] needs.
 pub struct NodeStartConfig {
-    pub config: Arc<AgentConfig>,
-    pub settings: Arc<NodeSettings>,
+    pub node: NodeSetup,
     pub runtime: Arc<dyn ContainerRuntime>,
     pub image_sharing: Arc<runtime::ImageSharing>,
     pub loaded_images: runtime::LoadedImages,
-    pub files: NodeFiles,
     /// The listening sockets of the node.
     pub ports: NodeListeners,
+}
+
+/// The identity and the settings of a node, which all its parts share.
+pub struct NodeSetup {
+    pub config: Arc<AgentConfig>,
+    pub settings: Arc<NodeSettings>,
+    pub files: NodeFiles,
     pub state: NodeMembershipState,
     /// Notified when the node has to restart with a new `node.json`.
     pub restart_request: Arc<Notify>,
 }
 
+impl NodeSetup {
+    fn control_plane_config(&self, api_listener: TcpListener) -> ControlPlaneConfig<'_> {
+        let options = ControlPlaneOptions {
+            volume_defaults: self.settings.watch_volume_defaults(),
+            ..Default::default()
+        };
+        ControlPlaneConfig {
+            settings: self.config.control_plane_settings(),
+            files: &self.files,
+            state: &self.state,
+            options: Arc::new(options),
+            api_listener,
+        }
+    }
+}
+
 impl RunningNode {
     /// Starts all services. `bootstrap` is set if this node creates a new cluster.
     pub async fn start(start_config: NodeStartConfig, bootstrap: Option<ClusterBootstrap>) -> Result<Self> {
-        let NodeStartConfig {
-            config,
-            settings,
-            runtime,
-            image_sharing,
-            loaded_images,
-            files,
-            ports,
-            state,
-            restart_request,
-        } = start_config;
-        let is_address_in_ranges = is_address_in_ranges(&state);
-        let control_plane_config = bramble_control_plane::ControlPlaneConfig {
-            settings: config.control_plane_settings(),
-            files: &files,
-            state: &state,
-            options: Arc::new(bramble_control_plane::options::ControlPlaneOptions {
-                volume_defaults: settings.watch_volume_defaults(),
-                ..Default::default()
-            }),
-            api_listener: ports.api_listener,
-        };
-        let plane = ControlPlane::start(control_plane_config, bootstrap).await?;
+        let NodeStartConfig { node, runtime, image_sharing, loaded_images, ports } = start_config;
+        let is_address_in_ranges = is_address_in_ranges(&node.state);
+        let plane = ControlPlane::start(node.control_plane_config(ports.api_listener), bootstrap).await?;
         // Stops everything that was started if a later step fails.
         let stop_on_error = plane.shutdown.clone().drop_guard();
-        let floating_addresses = FloatingAddresses::new(state.address()?);
-        let client = ApiClient::new(plane.client.clone());
-        let (home_network, home_changes) = watch::channel(HomeNetwork::default());
-        let ingress =
-            IngressSupervisor::new(&config, &state.member.name, state.settings.cluster_cidr, home_changes);
-        let progress = NodeProgress::new(client.clone(), ingress);
-        let starter = NodeStarter {
-            floating_addresses: &floating_addresses,
-            config: &config,
-            settings: &settings,
-            files: &files,
-            state: &state,
-            plane: &plane,
-            spawner: plane.task_spawner(),
-            client,
-            progress: &progress,
-            membership: MembershipStatus::default(),
-            watch_health: WatchHealth::default(),
-            unreachable_networks: watch::Sender::default(),
-            home_network,
-        };
+        let starter = NodeStarter::new(&node, &plane)?;
 
-        starter.spawner.faults.record(pod_network::starting_fault());
+        // Membership, and the cluster's state and images
         starter.start_member_files();
         starter.start_member_discovery();
-        let raft_status = starter.start_raft_status_monitor();
-        starter.start_floating_addresses(&raft_status);
+        starter.start_floating_addresses();
         starter.start_membership_check();
-        starter.start_incarnation_tasks(restart_request.clone());
-        let new_ranges = starter.start_range_watch(restart_request.clone());
+        starter.start_incarnation_tasks();
+        let new_ranges = starter.start_range_watch();
         starter.start_address_checks()?;
         let state_fetcher = starter.start_state_copies();
         starter.start_member_record_updates();
@@ -168,53 +149,35 @@ impl RunningNode {
         starter.start_log_format_report();
         starter.start_cluster_images(image_sharing);
 
+        // Pods and their network
         let service_connections = starter.detect_service_connections().await;
-        let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress()?;
-        let (pod_network, client_address_networks, pod_path_prober) =
-            starter.start_pod_network(site_ports, &raft_status, restart_request).await?;
+        let (pod_network, client_networks, pod_path_prober) = starter.start_pod_network(site_ports).await?;
         starter.start_pod_gate(&pod_network);
-        let ledger = LedgerService::new(&plane, &raft_status);
-        let (health_check, machine_report) =
-            starter.create_health_check(&pod_network, &metrics, &raft_status, ledger.clone());
-        let node_routes = machine_report.into_router().merge(pod_path_prober.clone().router());
-        let outage_report = OwnOutageReport::default();
-        let node_routes = node_routes.merge(outage_report.clone().into_router()).merge(ledger.router());
-        let node_routes = node_routes.merge(settings_report_router(settings.clone()));
-        let usage =
-            UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
-        let (kubelet, volume_copies) = starter.start_kubelet(
-            runtime,
-            ports.kubelet_listener,
-            &pod_network,
-            node_routes,
-            usage.own_report.clone(),
-        )?;
-        let backups = start_backups(
-            &plane,
-            &state.cluster_id,
-            &raft_status,
-            restic_host(&config)?,
-            node_data_sources(&config, loaded_images),
-            volume_copies,
-        );
+        let (health_check, machine_report) = starter.create_health_check(&pod_network);
+        let node_routes = starter.create_node_routes(machine_report, &pod_path_prober);
+        let (kubelet, volume_copies) =
+            starter.start_kubelet(runtime, ports.kubelet_listener, &pod_network, node_routes)?;
+        starter.start_proxy_and_dns(&pod_network, &service_connections, client_networks);
+
+        // What the cluster does for its owner
+        let backups = starter.start_backups(loaded_images, volume_copies)?;
         let address_section = starter.start_settings(backups.clone())?;
-        start_site_certificates(&plane, &config.data_dir);
+        start_site_certificates(&plane, &node.config.data_dir);
         start_volume_secrets(&plane);
         start_kubeconfig_expiry_check(&plane);
         starter.start_upgrader();
-        starter.start_detectors(&kubelet, &metrics);
-        starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
+        starter.start_detectors(&kubelet);
         let (problems, status_sessions) =
-            starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics)?;
-        starter.spawner.spawn_until_shutdown(ledger.clone().run(problems.clone()));
-        starter.start_notifier(ledger, outage_report, &raft_status);
-        starter.start_update_window(problems.clone(), backups.clone(), state_fetcher.clone(), &raft_status);
+            starter.start_status_pages(ports.status_page_listener, &health_check)?;
+        starter.start_ledger_and_notifier(problems.clone());
+        starter.start_update_window(problems.clone(), backups.clone(), state_fetcher.clone());
 
         stop_on_error.disarm();
+        let NodeStarter { raft_status, progress, metrics, floating_addresses, .. } = starter;
         Ok(Self {
             is_address_in_ranges,
-            state,
+            state: node.state,
             new_ranges,
             store: plane.store.clone(),
             raft_status,
@@ -336,10 +299,16 @@ struct NodeStarter<'a> {
     files: &'a NodeFiles,
     state: &'a NodeMembershipState,
     plane: &'a ControlPlane,
-    floating_addresses: &'a FloatingAddresses,
+    restart_request: &'a Arc<Notify>,
+    raft_status: watch::Receiver<RaftStatus>,
+    floating_addresses: FloatingAddresses,
     spawner: TaskSpawner<'a>,
     client: ApiClient,
-    progress: &'a NodeProgress,
+    progress: NodeProgress,
+    metrics: NodeMetrics,
+    ledger: LedgerService,
+    outage_report: OwnOutageReport,
+    usage_report: OwnUsageReport,
     membership: MembershipStatus,
     watch_health: WatchHealth,
     /// The addresses and pod networks of the nodes that do not answer.
@@ -347,7 +316,48 @@ struct NodeStarter<'a> {
     home_network: watch::Sender<HomeNetwork>,
 }
 
-impl NodeStarter<'_> {
+impl<'a> NodeStarter<'a> {
+    /// Also starts the monitors of Raft and of the machine, which most parts read.
+    fn new(node: &'a NodeSetup, plane: &'a ControlPlane) -> Result<Self> {
+        let NodeSetup { config, settings, files, state, restart_request } = node;
+        let (spawner, client) = (plane.task_spawner(), ApiClient::new(plane.client.clone()));
+        spawner.faults.record(pod_network::starting_fault());
+        let monitor = RaftStatusMonitor {
+            store_status: plane.store.status(),
+            roster: plane.roster.clone(),
+            own_name: state.member.name.clone(),
+            client: plane.client.clone(),
+        };
+        let (raft_status, metrics) =
+            (monitor.spawn(spawner.tasks, spawner.shutdown), NodeMetrics::new(config));
+        spawner.spawn_until_shutdown(log_leader_changes(raft_status.clone()));
+        spawner.spawn_until_shutdown(metrics.machine.clone().run());
+        let (home_network, home_changes) = watch::channel(HomeNetwork::default());
+        let ingress =
+            IngressSupervisor::new(config, &state.member.name, state.settings.cluster_cidr, home_changes);
+        Ok(Self {
+            config,
+            settings,
+            files,
+            state,
+            plane,
+            restart_request,
+            floating_addresses: FloatingAddresses::new(state.address()?),
+            progress: NodeProgress::new(client.clone(), ingress),
+            ledger: LedgerService::new(plane, &raft_status),
+            outage_report: OwnOutageReport::default(),
+            usage_report: OwnUsageReport::default(),
+            membership: MembershipStatus::default(),
+            watch_health: WatchHealth::default(),
+            unreachable_networks: watch::Sender::default(),
+            raft_status,
+            spawner,
+            client,
+            metrics,
+            home_network,
+        })
+    }
+
     fn visitor_check(&self) -> VisitorCheck {
         let trusted_proxies = self.config.ingress.trusted_proxies.clone().into();
         VisitorCheck { home_network: self.home_network.subscribe(), trusted_proxies }

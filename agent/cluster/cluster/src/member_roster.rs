@@ -4,10 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::members::ClusterMember;
 use parking_lot::Mutex;
 use store::Kv;
 use tokio::sync::{broadcast, watch};
+
+use crate::members::ClusterMember;
 
 /// Prefix of the store's keys for member records. No API path reaches the keys below `/bramble/`.
 pub const MEMBER_KEY_PREFIX: &str = "/bramble/members/";

@@ -8,16 +8,17 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::address_ranges::DualStackCidr;
-use crate::join::ClusterNetworks;
-use crate::members::ClusterMember;
-use crate::pki::{self, CertificateAndKey};
-use crate::storage_keys::StorageKeys;
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use problem_kinds::{OwnerInput, PhysicalTask, Remedy, RemedyCommand};
 use serde::{Deserialize, Serialize};
 use state_file::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
+
+use crate::address_ranges::DualStackCidr;
+use crate::join::ClusterNetworks;
+use crate::members::ClusterMember;
+use crate::pki::{self, CertificateAndKey};
+use crate::storage_keys::StorageKeys;
 
 /// The path of the keys with which Secrets are encrypted, in the data directory and in backups.
 pub const STORAGE_KEYS_FILE: &str = "pki/storage-keys.json";

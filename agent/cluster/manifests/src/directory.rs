@@ -8,15 +8,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{
-    FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions, static_chart_manifest,
-};
 use anyhow::{Context, Result};
 use api_client::{ApiClient, NodeEventRecorder};
 use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind};
 use resources::rules::static_charts::MAX_STATIC_CHART_BYTES;
 use sys::{Backoff, DirectoryWatch};
 use tokio::time::{Instant, sleep};
+
+use crate::{
+    FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions, static_chart_manifest,
+};
 
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const CHART_EXTENSIONS: [&str; 2] = ["tgz", "gz"];

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use apiserver::{ApiServer, ClientAddress, ClientCertificateExpiry, ForwardedScrape, User};
 use axum::body::Body;
 use cluster::join::CHANNEL_BINDING_LENGTH;
+use cluster::member_roster::MemberRoster;
 use cluster::pki::CertificateSubject;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -21,7 +22,6 @@ use super::http_server::HANDSHAKE_TIMEOUT;
 use crate::membership::api::{MembershipApi, is_certificate_renewal};
 use crate::peers::client_identity::{ClientCertificate, identify_client};
 use crate::peers::forwarded_scrape::is_forwarded_scrape;
-use cluster::member_roster::MemberRoster;
 
 /// The user that a certificate identifies.
 fn certificate_user(subject: CertificateSubject) -> User {

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster::node_files::NodeFiles;
 use cluster::pki::{CertificateAndKey, CertificateAuthority, MASTERS_GROUP};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sys::unix_now;
 
 use crate::keys::ca_rotation::ClusterCas;
-use cluster::node_files::NodeFiles;
 
 /// Held while the kubeconfig on this node is written, so that a renewal does not undo another change.
 static WRITE_LOCK: Mutex<()> = Mutex::new(());

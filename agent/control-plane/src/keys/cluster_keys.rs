@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster::key_sync::{KeyReport, KeySyncRequest, KeySyncResponse, MemberKeys, members_without};
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
 use cluster::pki::MASTERS_GROUP;
 use cluster::storage_keys::{StorageKey, StorageKeyError};
@@ -20,7 +21,6 @@ use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::certificate_renewal::issue_node_certificates;
 use crate::state::encrypted_kv::EncryptedKv;
 use crate::state::node_storage_keys::NodeStorageKeys;
-use cluster::member_roster::MemberRoster;
 
 /// Prefix of the store's keys for the reports of members. The fingerprint of the member's key follows.
 pub const KEY_REPORT_PREFIX: &str = "/bramble/key-reports/";

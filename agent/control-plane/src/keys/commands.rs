@@ -7,6 +7,7 @@ use agent_socket::KeyCommand;
 use anyhow::{Context, Result, ensure};
 use apiserver::ApiServer;
 use axum::body::Body;
+use cluster::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX};
 use cluster::members::ClusterMember;
 use http::{Request, StatusCode};
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
@@ -17,7 +18,6 @@ use tokio::time::timeout;
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::peers::node_client::system_user;
-use cluster::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX};
 
 /// Longest wait until a majority of the voters has answered. They do several times each second.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use axum::body::Body;
+use cluster::node_files::NodeFiles;
 use cluster::pki::CLUSTER_LOCAL_NAME;
 use http::Request;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,6 @@ use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::sync::read_response;
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 use crate::state::join_tokens::create_join_token;
-use cluster::node_files::NodeFiles;
 
 /// This is kubeadm's default.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);

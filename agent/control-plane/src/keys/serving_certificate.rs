@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use cluster::join::ClusterNetworks;
 use cluster::key_sync::MemberKeys;
+use cluster::member_roster::CA_KEY;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAndKey, CertificateAuthority, LOCAL_DOMAIN};
 use futures::future::select_all;
 use parking_lot::RwLock;
@@ -20,7 +21,6 @@ use sys::unix_now;
 use crate::keys::ca_rotation::ClusterCas;
 use crate::keys::cluster_keys::{ClusterKeys, KEY_REPORT_PREFIX, SETTINGS_NAMESPACE_KEY};
 use crate::state::system_clock;
-use cluster::member_roster::CA_KEY;
 
 /// Seconds between attempts to sign the certificate, for example until this node has the storage keys.
 const RETRY_SECONDS: i64 = 2;

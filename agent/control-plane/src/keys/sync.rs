@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use axum::body::Body;
 use cluster::key_sync::{KeyReport, KeySyncRequest, KeySyncResponse, NodeCertificates};
 use cluster::members::ClusterMember;
+use cluster::node_files::NodeFiles;
 use cluster::pki;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -25,7 +26,6 @@ use crate::keys::certificate_renewal::{CertificateRequirements, find_expiry_faul
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
-use cluster::node_files::NodeFiles;
 
 /// Pause between two requests.
 const SYNC_INTERVAL: Duration = Duration::from_secs(20);

@@ -5,11 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use api_client::ApiClient;
 use manifests::AddonSettings;
-use store::Kv;
+use store::{Kv, wait_for_change};
 use sys::Backoff;
 use tokio::time::sleep;
-
-use super::store_waits::wait_for_change;
 
 /// Pauses after a failure. They double after each.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -5,6 +5,5 @@ pub mod addon_updates;
 pub mod leadership_watch;
 pub mod renumbering;
 pub mod runtime_watchdog;
-pub mod store_waits;
 pub mod tasks;
 pub mod transfer;

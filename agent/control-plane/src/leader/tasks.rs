@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use certificate_rules::SiteSnapshot;
+use cluster::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
 use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
 use futures::FutureExt;
 use problem_kinds::FaultRegistry;
-use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn};
+use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn, run_while_leading};
 use sys::task_span;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -26,7 +27,6 @@ use crate::options::ControlPlaneOptions;
 use crate::peers::node_client;
 use crate::settings::ControlPlaneSettings;
 use crate::state::lease_store::LeaseStore;
-use cluster::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
 
 /// A learner has caught up if it lacks at most this many log entries.
 const MAX_LOG_LAG_OF_VOTERS: u64 = 64;
@@ -64,55 +64,30 @@ pub struct LeaderTasks {
 }
 
 impl LeaderTasks {
-    /// Starts the tasks whenever this node becomes the leader, and stops them when it no longer leads.
-    pub async fn run_while_leading(self, mut is_leading: watch::Receiver<bool>, shutdown: CancellationToken) {
-        loop {
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                became_leader = is_leading.wait_for(|l| *l) => if became_leader.is_err() { return },
-            }
-            tracing::debug!("became leader");
-            let term_end = shutdown.child_token();
-            let mut tasks = self.spawn_tasks(&term_end);
-            let task_failed = tokio::select! {
-                // The tasks also end at a shutdown, which is not a failure.
-                biased;
-                () = shutdown.cancelled() => false,
-                _ = is_leading.wait_for(|l| !*l) => false,
-                has_failed = wait_for_failed_task(&mut tasks) => has_failed,
-            };
-            term_end.cancel();
-            while tasks.join_next().await.is_some() {}
-            // The hosts can have other owners when this node leads again.
-            self.sites.send_replace(SiteSnapshot::default());
-            if task_failed {
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
-            tracing::debug!("lost leadership");
+    /// Runs the tasks whenever this node leads and serves the API.
+    pub async fn run(self, serves_api: watch::Receiver<bool>) {
+        run_while_leading(self.store.status(), || self.lead(serves_api.clone())).await;
+    }
+
+    /// Returns if one of the tasks ends, because a cluster with only some of them misbehaves.
+    async fn lead(&self, mut serves_api: watch::Receiver<bool>) {
+        if serves_api.wait_for(|serves_api| *serves_api).await.is_err() {
+            return std::future::pending().await;
         }
+        let term = LeaderTerm { end: CancellationToken::new(), sites: &self.sites };
+        self.spawn_tasks(&term.end).join_next().await;
     }
 
     fn spawn_tasks(&self, term_end: &CancellationToken) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         let member_names = self.roster.get().iter().map(|m| m.name.clone()).collect();
         let lease_store: Arc<dyn Kv> = self.lease_store.clone();
-        spawn_for_term(
+        spawn_task(&mut tasks, self.node_health.clone().follow_heartbeats(lease_store, member_names));
+        spawn_task(&mut tasks, self.clone().manage_voters());
+        spawn_task(&mut tasks, keep_objects_in_wanted_ranges(self.store.clone()));
+        spawn_task(&mut tasks, maintain_cluster_keys(self.cluster_keys.clone(), self.node_health.clone()));
+        spawn_task(
             &mut tasks,
-            term_end,
-            self.node_health.clone().follow_heartbeats(lease_store, member_names),
-        );
-        spawn_for_term(&mut tasks, term_end, self.clone().manage_voters());
-        spawn_for_term(&mut tasks, term_end, keep_objects_in_wanted_ranges(self.store.clone()));
-        spawn_for_term(
-            &mut tasks,
-            term_end,
-            maintain_cluster_keys(self.cluster_keys.clone(), self.node_health.clone()),
-        );
-        spawn_for_term(
-            &mut tasks,
-            term_end,
             registry::maintain_registry_objects(
                 self.api_server.in_process_client(node_client::system_user()),
                 self.roster.subscribe(),
@@ -121,7 +96,7 @@ impl LeaderTasks {
         let (this, cancel) = (self.clone(), term_end.clone());
         let mut ca_certificates = self.ca_certificates.clone();
         let mut volume_defaults = self.options.volume_defaults.clone();
-        spawn_for_term(&mut tasks, term_end, async move {
+        spawn_task(&mut tasks, async move {
             loop {
                 ca_certificates.mark_unchanged();
                 volume_defaults.mark_unchanged();
@@ -336,32 +311,23 @@ impl LeaderTasks {
     }
 }
 
-/// Waits until one of the leader's tasks ends or panics, which should not happen. The caller then restarts
-/// all of them.
-async fn wait_for_failed_task(tasks: &mut JoinSet<()>) -> bool {
-    let result = tasks.join_next().await;
-    let error = result.and_then(Result::err);
-    let error = error.as_ref().map(tracing::field::display);
-    tracing::error!(error, "task of the leader stopped unexpectedly, restarting all of them");
-    true
+/// Is dropped at the end of the term.
+struct LeaderTerm<'a> {
+    end: CancellationToken,
+    sites: &'a watch::Sender<SiteSnapshot>,
 }
 
-/// Spawns a task that stops at the end of the leader's term.
-fn spawn_for_term(
-    tasks: &mut JoinSet<()>,
-    term_end: &CancellationToken,
-    task: impl Future<Output = ()> + Send + 'static,
-) {
-    let (term, span) = (term_end.clone(), task_span(&task));
-    let run = async move {
-        tokio::select! {
-            // If both end at once, the end of the term wins: the task has not failed then.
-            biased;
-            () = term.cancelled() => {}
-            () = task => {}
-        }
-    };
-    tasks.spawn(run.instrument(span).boxed());
+impl Drop for LeaderTerm<'_> {
+    fn drop(&mut self) {
+        self.end.cancel();
+        // The hosts can have other owners when this node leads again.
+        self.sites.send_replace(SiteSnapshot::default());
+    }
+}
+
+fn spawn_task(tasks: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
+    let span = task_span(&task);
+    tasks.spawn(task.instrument(span).boxed());
 }
 
 /// Runs a future, or waits forever if it is disabled.

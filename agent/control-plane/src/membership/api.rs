@@ -3,8 +3,6 @@
 
 mod member_update;
 
-pub use member_update::{MemberUpdate, store_member_update};
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +16,7 @@ use cluster::join::{
     self, BAKED_TOKEN_ID, CHANNEL_BINDING_LENGTH, ClusterNetworks, JoinResponse, ProofSide, ServerProof,
     SignedJoinRequest,
 };
+use cluster::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX, MemberRoster};
 use cluster::members::{ClusterMember, new_raft_id, newest_common_log_format};
 use cluster::pki::{CertificateSubject, MASTERS_GROUP};
 use http::{Method, Request, Response, StatusCode};
@@ -42,8 +41,8 @@ use crate::peers::raft_status;
 use crate::recovery::incarnation::INCARNATION_HEADER;
 use crate::recovery::state_backup::StateExporter;
 use crate::state::join_tokens::StoredJoinToken;
-use cluster::member_roster::{JOIN_TOKEN_KEY_PREFIX, MEMBER_KEY_PREFIX, MemberRoster};
 use member_update::validate_member_addresses;
+pub use member_update::{MemberUpdate, store_member_update};
 
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(15);

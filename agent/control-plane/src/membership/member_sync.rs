@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::body::Body;
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
+use cluster::node_files::NodeFiles;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use store::Store;
@@ -16,8 +18,6 @@ use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::raft_status;
 use crate::recovery::incarnation;
 use crate::state::system_clock;
-use cluster::member_roster::MemberRoster;
-use cluster::node_files::NodeFiles;
 
 /// Pause between two checks whether this node is still a member. `kube-config info` shows the result.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(60);

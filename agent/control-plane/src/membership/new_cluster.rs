@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use cluster::join::{ClusterNetworks, JoinToken};
+use cluster::member_roster::{CA_KEY, CLUSTER_SETTINGS_KEY, MEMBER_KEY_PREFIX};
 use cluster::members::{ClusterMember, new_raft_id};
+use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
 use store::{Kv, KvWrite, Precondition, Store, Txn};
 use tokio::time::timeout;
@@ -14,8 +16,6 @@ use tokio::time::timeout;
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::membership::node_name::validate_node_name;
 use crate::state::join_tokens;
-use cluster::member_roster::{CA_KEY, CLUSTER_SETTINGS_KEY, MEMBER_KEY_PREFIX};
-use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 
 /// Longest wait for the first election in a new cluster.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(15);

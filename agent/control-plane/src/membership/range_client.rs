@@ -7,6 +7,7 @@ use agent_socket::RangeChange;
 use anyhow::{Context, Result, ensure};
 use axum::body::Body;
 use cluster::join::ClusterNetworks;
+use cluster::member_roster::{CLUSTER_SETTINGS_KEY, MemberRoster};
 use http::Request;
 use http_body_util::BodyExt;
 use store::{Kv, Store};
@@ -15,7 +16,6 @@ use tokio::time::{sleep, timeout};
 use crate::leader::renumbering::{read_stored_settings, store_wanted_ranges};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::raft_status::is_replica_current;
-use cluster::member_roster::{CLUSTER_SETTINGS_KEY, MemberRoster};
 
 /// How often a node without a current replica asks for the ranges.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);

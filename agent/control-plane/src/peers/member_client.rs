@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::body::Body;
 use bytes::Bytes;
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
 use http::{Request, Response, header};
 use rustls::ClientConfig;
@@ -23,7 +24,6 @@ use crate::keys::node_tls::NodeTls;
 use crate::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
 use crate::peers::node_stream::{self, NodeStreamKind};
 use crate::peers::raft_transport::verify_member_certificate;
-use cluster::member_roster::MemberRoster;
 
 /// A machine's report with a complete history has about 12 KB, and one with the usage of 500 pods about 60 KB.
 const MAX_REPORT_BYTES: usize = 256 << 10;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CertificateSubject};
 use rand::seq::SliceRandom;
@@ -19,7 +20,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::peers::node_stream::{self, NodeStreamKind};
 use crate::peers::raft_transport;
-use cluster::member_roster::MemberRoster;
 
 /// How long to wait for answers to a multicast DNS query.
 const MDNS_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

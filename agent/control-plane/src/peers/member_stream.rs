@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use cluster::member_roster::MemberRoster;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -14,7 +15,6 @@ use tokio_rustls::server::TlsStream;
 use crate::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
 use crate::peers::client_identity::{TlsClientIdentity, accept_tls, identify_client};
 use crate::peers::node_stream::NodeStreamKind;
-use cluster::member_roster::MemberRoster;
 
 pub struct MemberStream {
     /// The name of the node that opened the stream.

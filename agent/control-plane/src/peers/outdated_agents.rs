@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cluster::members::ClusterMember;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use cluster::pki;
 use futures::future::join_all;
 use http::StatusCode;
@@ -16,7 +17,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::peers::member_client::get_from_node;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 const OLDEST_SUPPORTED_RELEASE: &str = "25db34d3";
 /// Outdated agents also serve this report.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::body::Body;
+use cluster::member_roster::MemberRoster;
 use cluster::raft_status::RaftStatus;
 use http::Request;
 use http_body_util::BodyExt;
@@ -14,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
-use cluster::member_roster::MemberRoster;
 
 /// Pause between two requests to the leader, on a node whose replica is not up to date.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
 use cluster::pki;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::peers::node_stream::{self, NodeStreamKind};
-use cluster::member_roster::MemberRoster;
 
 /// How many messages can wait for a peer. Further ones are dropped: Raft sends them again, and a longer queue
 /// would only contain outdated messages.

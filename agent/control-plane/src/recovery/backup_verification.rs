@@ -4,15 +4,15 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster::backup::StateBackup;
 use cluster::join::ClusterNetworks;
+use cluster::member_roster::{CA_KEY, CLUSTER_SETTINGS_KEY, MEMBER_KEY_PREFIX};
 use cluster::members::ClusterMember;
+use cluster::node_files::STORAGE_KEYS_FILE;
 use cluster::pki;
 use cluster::storage_keys::StorageKeys;
 use store::{KeyspaceSnapshot, Kv, KvRecord};
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::state::encrypted_kv::ACTIVE_STORAGE_KEY;
-use cluster::member_roster::{CA_KEY, CLUSTER_SETTINGS_KEY, MEMBER_KEY_PREFIX};
-use cluster::node_files::STORAGE_KEYS_FILE;
 
 /// Prefix of the store's keys that are not Kubernetes objects.
 const INTERNAL_KEY_PREFIX: &str = "/bramble/";

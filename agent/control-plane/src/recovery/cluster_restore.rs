@@ -7,15 +7,15 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use cluster::backup::StateBackup;
+use cluster::member_roster::MEMBER_KEY_PREFIX;
 use cluster::members::{ClusterMember, new_raft_id};
+use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey};
 use serde_json::Value;
 use store::{KeyspaceSnapshot, KvRecord, Revision};
 
 use crate::recovery::backup_verification::{VerifiedState, storage_keys_in_backup, verify_state};
 use crate::state::node_storage_keys::NodeStorageKeys;
-use cluster::member_roster::MEMBER_KEY_PREFIX;
-use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 
 /// How far the store's revision jumps ahead at least. Clients may know revisions that the lost store had after
 /// the backup. They must not meet them again with another content.

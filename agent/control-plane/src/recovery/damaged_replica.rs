@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use api_client::{ApiClient, ApiEvent, ResourceApi, create_event};
 use cluster::members::{new_raft_id, target_voter_count};
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::recovery::incarnation::is_cluster_running;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 /// Pause between attempts to change `node.json`.
 const RECORD_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::command_as_root;
 use anyhow::{Context, Result};
+use cluster::node_files::NodeMembershipState;
 
 use crate::recovery::local_state::LocalStateReader;
-use cluster::node_files::NodeMembershipState;
 
 /// The package's script `postrm` keeps this directory.
 const DIRECTORY: &str = "ended-clusters";

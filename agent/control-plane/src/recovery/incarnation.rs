@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cluster::member_roster::MemberRoster;
 use cluster::members::{ClusterMember, new_raft_id};
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use cluster::pki;
 use http::{Response, StatusCode};
 use store::StoreStatus;
@@ -30,8 +32,6 @@ use crate::keys::node_tls::NodeCredentials;
 use crate::peers::member_client::{MemberClient, get_from_node};
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 use crate::peers::node_stream::{self, NodeStreamKind};
-use cluster::member_roster::MemberRoster;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 /// The header of the membership API's responses that contains the leader's incarnation.
 pub const INCARNATION_HEADER: &str = "bramble-incarnation";

@@ -3,12 +3,12 @@
 use agent_socket::{ProgressReporter, describe_age};
 use anyhow::Result;
 use cluster::backup::StateBackup;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use store::Kv as _;
 
 use crate::recovery::offline_replica::{ExportedReplica, export_offline_replica};
 use crate::recovery::state_backup::StateFetcher;
 use crate::recovery::state_copies::{self, StateCopies, StateCopiesConfig, StateCopy};
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 /// The node must not start or stop while this reads its files.
 pub struct LocalStateReader<'a> {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use cluster::node_files::{NodeFiles, STORAGE_KEYS_FILE};
 use cluster::storage_keys::{StorageKeyError, StorageKeys};
 use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, OwnerInput, ProblemKind, Remedy, RemedyCommand};
 use store::Store;
@@ -13,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::peers::raft_status::choose_next_leader;
 use crate::recovery::state_copies::storage_keys_in_copies;
-use cluster::node_files::{NodeFiles, STORAGE_KEYS_FILE};
 
 /// Pause between two checks of keys that work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

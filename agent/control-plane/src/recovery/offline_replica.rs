@@ -4,13 +4,13 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use cluster::backup::StateBackup;
+use cluster::node_files::{NodeFiles, NodeMembershipState};
 use store::ReplicaContent;
 
 use crate::recovery::backup_verification::verify_state;
 use crate::recovery::cluster_restore::REVISIONS_PER_INCARNATION;
 use crate::recovery::state_backup::assemble_backup;
 use crate::recovery::state_copies::storage_keys_in_copies;
-use cluster::node_files::{NodeFiles, NodeMembershipState};
 
 /// The state in the files of a replica.
 pub struct ExportedReplica {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use axum::body::Body;
 use bytes::Bytes;
 use cluster::backup::{BACKUP_FORMAT, Manifest, StateBackup};
+use cluster::node_files::STORAGE_KEYS_FILE;
 use cluster::storage_keys::StorageKeys;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
@@ -18,7 +19,6 @@ use store::{KeyspaceSnapshot, Kv, Store};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::recovery::backup_verification::{VerifiedState, verify_backup, verify_state};
 use crate::state::node_storage_keys::NodeStorageKeys;
-use cluster::node_files::STORAGE_KEYS_FILE;
 
 /// Why the leader did not return the cluster's state.
 #[derive(Debug, thiserror::Error)]

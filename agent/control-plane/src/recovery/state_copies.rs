@@ -10,7 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use cluster::backup::StateBackup;
+use cluster::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
+use cluster::node_files::NodeMembershipState;
 use cluster::pki;
 use cluster::storage_keys::StorageKeys;
 use serde::Deserialize;
@@ -20,8 +22,6 @@ use tokio::sync::watch;
 use crate::keys::node_tls::NodeCredentials;
 use crate::recovery::backup_verification::{VerifiedState, storage_keys_in_backup, verify_backup};
 use crate::recovery::state_backup::{self, StateFetcher};
-use cluster::member_roster::MemberRoster;
-use cluster::node_files::NodeMembershipState;
 
 /// How long a node waits until it makes its first copy, and between checks of an overdue one.
 const FIRST_COPY_DELAY: Duration = Duration::from_secs(30);

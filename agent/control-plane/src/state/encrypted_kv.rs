@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
+use cluster::member_roster::CA_KEY;
 use cluster::storage_keys::{StorageKeyError, StorageKeys, storage_key_id};
 use parking_lot::Mutex;
 use store::{
@@ -20,7 +21,6 @@ use store::{
 
 use crate::state::decrypted_values::DecryptedValues;
 use crate::state::node_storage_keys::NodeStorageKeys;
-use cluster::member_roster::CA_KEY;
 
 /// The store's key for the id of the storage key that encrypts new values.
 pub const ACTIVE_STORAGE_KEY: &str = "/bramble/storage-key";

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::raft_status::RaftStatus;
+use pod_network::MonitoredNode;
 use problem_kinds::{FaultRegistry, ProblemKind, scale_problem_delay};
 use tokio::sync::{Notify, watch};
 
 use crate::packet_loss::{self, LinkHistory};
 use crate::pod_paths::PodPathProber;
 use crate::pod_reachability::{self, PeerState};
-use pod_network::MonitoredNode;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 const UNREACHABLE_PODS_DELAY: Duration = Duration::from_secs(75);

@@ -15,12 +15,11 @@ use parking_lot::Mutex;
 use problem_finder::{ClusterObservation, ProblemFinder};
 use problem_kinds::scale_problem_delay;
 use problem_ledger::{ClockReading, ClusterFact, LedgerReport, ProblemLedger};
-use store::{Kv, Store};
+use store::{Kv, Store, run_while_leading};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::store_records::{read_record, write_record};
-use bramble_control_plane::leader::store_waits::run_while_leading;
 
 const RECORD_STORE_KEY: &str = "/bramble/problems";
 const NODE_KEY_PREFIX: &str = "/registry/core/nodes/";

@@ -23,14 +23,13 @@ use problem_kinds::{
     FaultRegistry, ObjectFault, OwnerInput, ProblemKind, Remedy, RemedyCommand, problem_clock_speed,
     scale_problem_delay,
 };
-use store::{Kv, StoreStatus};
+use store::{Kv, StoreStatus, run_while_leading, wait_for_change};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use upgrade::window::{UPDATE_WINDOW_STORE_KEY, UpdateResult, UpdateWindowRecord};
 
 use super::ledger::LedgerService;
 use super::store_records::{read_record, write_record};
-use bramble_control_plane::leader::store_waits::{run_while_leading, wait_for_change};
 
 /// The path on the kubelet's port.
 const OUTAGE_REPORT_PATH: &str = "/machine/outage";

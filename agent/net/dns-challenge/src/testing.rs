@@ -9,10 +9,11 @@ mod name_server;
 use std::net::IpAddr;
 
 use axum::Router;
+use tokio::{net::TcpListener, task::JoinSet};
+
 pub use cloudflare::MockCloudflare;
 pub use duckdns::MockDuckDns;
 pub use name_server::MockNameServer;
-use tokio::{net::TcpListener, task::JoinSet};
 
 pub const MOCK_TOKEN: &str = "token-that-may-edit-records-0123456789ab";
 /// A Cloudflare token without the permission DNS:Edit.

@@ -1,6 +1,7 @@
 //! Reads the ConfigMap `coredns-custom`, with which users of k3s and of cloud providers extend CoreDNS. Its entries are
 //! parts of a Corefile. The directives `forward`, `hosts`, `rewrite name` and `template` are supported, others are reported.
 
+mod directive_error;
 mod record_template;
 mod rewrite;
 mod rules;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use hickory_proto::rr::Name;
 use k8s_openapi::api::core::v1::ConfigMap;
 
+use self::directive_error::DirectiveError;
 use crate::custom_names::{CustomNameError, CustomNames};
 use rewrite::RewriteRule;
 pub(crate) use rules::{QuestionRules, RuleOutcome};
@@ -160,9 +162,14 @@ impl CustomCorefile {
         }
     }
 
-    fn add_stub_domains(&mut self, zones: &[&str], domain: &str, servers: &[&str]) -> Result<(), String> {
+    fn add_stub_domains(
+        &mut self,
+        zones: &[&str],
+        domain: &str,
+        servers: &[&str],
+    ) -> Result<(), DirectiveError> {
         if servers.is_empty() {
-            return Err("forward needs the address of a name server".to_owned());
+            return Err(DirectiveError::NoServer);
         }
         // Without this entry, the node's servers answer as well.
         if servers == [NODE_RESOLV_CONF] {
@@ -171,7 +178,7 @@ impl CustomCorefile {
         let domains = if domain == "." { zones } else { &[domain] };
         for domain in domains {
             let result = self.names.add_stub_domain(remove_scheme_and_port(domain), servers.iter().copied());
-            result.map_err(|error| error.to_string())?;
+            result?;
         }
         Ok(())
     }

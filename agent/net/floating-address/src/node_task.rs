@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{AddressError, AddressPlan, AddressStatuses, ElectionConfig, Suitability};
 use api_client::watch::ListWatch;
 use api_client::{ApiClient, ResourceApi, WatchProgress};
 use cluster::member_roster::MemberRoster;
@@ -28,6 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::{AddressError, AddressPlan, AddressStatuses, ElectionConfig, Suitability};
 pub use suitability::NodeDeparture;
 use suitability::{SuitabilityInputs, follow_node_health};
 

@@ -25,7 +25,7 @@ use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::translate::gateway::types::{gateway_api, gateway_reference};
 use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
 use crate::translate::routing_builder::{
-    CERTIFICATE_COMMANDS, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
+    CERTIFICATE_COMMANDS, RoutingBuilder, RoutingProblem, SELF_SIGNED_REASON, SecretSource, SecretState,
 };
 use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
 use crate::watches::object_watch::RouteObjects;
@@ -41,12 +41,18 @@ pub struct RouteFinding {
     pub message: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteFindingKind {
     /// The object or a part of it is not served.
     NotServed,
     /// A setting has no effect, or the object is left to another controller.
     Difference,
+    /// A host gets the self-signed certificate.
+    SelfSigned,
+    /// The object has this class, which Bramble does not serve.
+    OtherClass(String),
+    /// The route leads to no Gateway that Bramble serves.
+    NoServedGateway,
     /// The object refers to one that the API does not have.
     MissingObject,
     /// The missing object is a Secret that Bramble can issue. The message has the command.
@@ -64,8 +70,11 @@ impl RouteFinding {
     }
 
     fn from_problem(problem: RoutingProblem) -> Self {
-        let kind =
-            if problem.is_failure() { RouteFindingKind::NotServed } else { RouteFindingKind::Difference };
+        let kind = match problem.reason {
+            _ if problem.is_failure() => RouteFindingKind::NotServed,
+            SELF_SIGNED_REASON => RouteFindingKind::SelfSigned,
+            _ => RouteFindingKind::Difference,
+        };
         Self::new(problem.object, kind, problem.message)
     }
 
@@ -115,7 +124,11 @@ pub async fn find_route_problems(
         let message = format!(
             "Bramble does not serve the class {class}: install its controller, or use the class bramble"
         );
-        findings.push(RouteFinding::new(object_reference(&**ingress), RouteFindingKind::Difference, message));
+        findings.push(RouteFinding::new(
+            object_reference(&**ingress),
+            RouteFindingKind::OtherClass(class.to_string()),
+            message,
+        ));
     }
     add_gateway_findings(&routes.gateways, &gateways, &mut findings);
     gateway_routes.iter().for_each(|route| add_route_findings(route, &mut findings));
@@ -149,7 +162,8 @@ pub(crate) fn add_gateway_findings(
                     "Bramble does not serve the class {}: install its controller, or set gatewayClassName: bramble",
                     gateway.spec.gateway_class_name
                 );
-                findings.push(RouteFinding::new(object, RouteFindingKind::Difference, message));
+                let kind = RouteFindingKind::OtherClass(gateway.spec.gateway_class_name.clone());
+                findings.push(RouteFinding::new(object, kind, message));
             }
             Some(GatewayState { rejection: Some(rejection), .. }) => {
                 findings.push(RouteFinding::from_condition(&object, "", rejection));
@@ -174,7 +188,7 @@ pub(crate) fn add_route_findings(state: &RouteState, findings: &mut Vec<RouteFin
     findings.extend(conditions.map(|condition| RouteFinding::from_condition(&object, "", condition)));
     if state.parents.is_empty() {
         let message = "needs a Gateway that Bramble serves, and its parentRefs lead to none".to_owned();
-        findings.push(RouteFinding::new(object, RouteFindingKind::MissingObject, message));
+        findings.push(RouteFinding::new(object, RouteFindingKind::NoServedGateway, message));
     }
 }
 

@@ -1,13 +1,13 @@
 //! Watches the API and keeps the rules in the kernel up to date.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
+use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -87,7 +87,7 @@ pub struct PolicyEnforcer {
     /// Stands for the DNS server.
     dns_pod: Arc<Pod>,
     state: PolicyState,
-    policies: PolicyList,
+    policies: ObjectStore<NetworkPolicy>,
     requests: mpsc::Receiver<StartingPod>,
     starting_pods: Vec<StartingPod>,
     local_addresses: LocalAddresses,
@@ -121,7 +121,7 @@ impl PolicyEnforcer {
             cluster_dns,
             dns_pod: Arc::new(dns_server_pod(cluster_dns)),
             state: PolicyState::new(node_name),
-            policies: PolicyList::default(),
+            policies: ObjectStore::default(),
             requests,
             starting_pods: Vec::new(),
             local_addresses: LocalAddresses::new(),
@@ -141,7 +141,7 @@ impl PolicyEnforcer {
     /// Runs until the future is dropped. The rules remain in the kernel.
     pub async fn run(mut self, client: ApiClient, mut site_ports: watch::Receiver<SitePorts>) {
         let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone()));
-        let mut policy_events = pin!(policy_watch.into_stream());
+        let mut policy_changes = pin!(policy_watch.store_in(&self.policies));
         let mut ruleset_changes = RulesetNotifications::subscribe()
             .inspect_err(|error| tracing::debug!(%error, "cannot watch nf_tables rules"))
             .ok();
@@ -150,12 +150,7 @@ impl PolicyEnforcer {
         let mut peers = None;
         loop {
             tokio::select! {
-                Some(event) = policy_events.next() => {
-                    self.policies.apply_event(event);
-                    while let Some(Some(event)) = policy_events.next().now_or_never() {
-                        self.policies.apply_event(event);
-                    }
-                }
+                Some(()) = policy_changes.next() => while policy_changes.next().now_or_never().flatten().is_some() {},
                 () = wait_for_peer_change(&mut peers) => {}
                 () = client.progress().wait_until_checkpoint_is_due() => self.check_rules().await,
                 Ok(()) = site_ports.changed() => {}
@@ -189,7 +184,7 @@ impl PolicyEnforcer {
     }
 
     async fn check_rules(&mut self) {
-        let networks = if self.policies.is_empty() { &[] } else { &self.cluster_cidrs[..] };
+        let networks = if self.policies.state().is_empty() { &[] } else { &self.cluster_cidrs[..] };
         self.are_rules_current &= nft_table::are_tables_intact(networks).await.unwrap_or(false);
     }
 
@@ -202,7 +197,11 @@ impl PolicyEnforcer {
         events: &EventRecorder,
     ) -> bool {
         // Until the policies are known, the rules from before a restart remain.
-        let Some(policies) = self.policies.current() else { return false };
+        if !self.policies.is_ready() {
+            return false;
+        }
+        let mut policies = self.policies.state();
+        policies.sort_by_cached_key(|policy| (policy.namespace(), policy.name_any()));
         if policies.is_empty() {
             let had_policies = peers.take().is_some();
             self.state.clear();
@@ -399,43 +398,6 @@ fn keep_addresses(node: &mut Node) {
 }
 
 /// The policies of the cluster by namespace and name.
-type PoliciesByName = BTreeMap<(Option<String>, String), Arc<NetworkPolicy>>;
-
-#[derive(Debug, Default)]
-struct PolicyList {
-    /// `None` until the first list is complete.
-    current: Option<PoliciesByName>,
-    incomplete_list: PoliciesByName,
-}
-
-impl PolicyList {
-    fn current(&self) -> Option<Vec<Arc<NetworkPolicy>>> {
-        self.current.as_ref().map(|policies| policies.values().cloned().collect())
-    }
-
-    fn is_empty(&self) -> bool {
-        self.current.as_ref().is_none_or(BTreeMap::is_empty)
-    }
-
-    fn apply_event(&mut self, event: Result<ObjectEvent<NetworkPolicy>, ListWatchError>) {
-        let key = |policy: &NetworkPolicy| (policy.namespace(), policy.name_any());
-        match event {
-            Ok(ObjectEvent::Init) => self.incomplete_list.clear(),
-            Ok(ObjectEvent::InitApply(policy)) => {
-                self.incomplete_list.insert(key(&policy), Arc::new(policy));
-            }
-            Ok(ObjectEvent::InitDone) => self.current = Some(std::mem::take(&mut self.incomplete_list)),
-            Ok(ObjectEvent::Apply(policy)) => {
-                self.current.get_or_insert_default().insert(key(&policy), Arc::new(policy));
-            }
-            Ok(ObjectEvent::Delete(policy)) => {
-                self.current.get_or_insert_default().remove(&key(&policy));
-            }
-            Err(_) => {}
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -515,14 +477,5 @@ mod tests {
         assert!(selected_pod.try_recv().is_err() && other_pod.try_recv().is_ok());
         synchronize(true);
         assert!(selected_pod.try_recv().is_ok());
-    }
-
-    #[test]
-    fn refused_list_does_not_mean_that_there_are_no_policies() {
-        let status = kube_core::Status::failure("forbidden", "Forbidden").with_code(403);
-        let error = ListWatchError::InitialListFailed(api_client::ApiError::Status(Box::new(status)));
-        let mut policies = PolicyList::default();
-        policies.apply_event(Err(error));
-        assert!(policies.current().is_none());
     }
 }

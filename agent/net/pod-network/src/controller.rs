@@ -20,6 +20,7 @@ use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use network::{ClusterBoundary, ClusterIpNamespace, EncryptionState, NodeNetwork, PeerNode, PeerSet};
 use network_policy::PolicyEnforcerHandle;
+use node_address::is_address_in_ranges;
 use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy, scale_problem_delay};
 use settings_sync::{NodeSettings, ResolvedSettings};
 use tokio::sync::{Notify, watch};
@@ -29,7 +30,6 @@ use crate::encryption::{PodEncryption, public_key_of_node};
 use crate::home_networks::addresses_of_node;
 use crate::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 use crate::start_gate::PodStartGate;
-use node_address::is_address_in_ranges;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";

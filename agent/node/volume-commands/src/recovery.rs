@@ -140,7 +140,7 @@ impl VolumeCommand<'_> {
         let data = match choose_data(claim, volume, &survey, from) {
             Ok(data) => data,
             Err(reason) => {
-                let error = self.ask_user(claim, volume, &survey, reason).await;
+                let error = self.ask_user(claim, volume, &survey, reason.to_string()).await;
                 return Err(self.suggest_former_copies(claim, error).await);
             }
         };
@@ -210,39 +210,61 @@ impl VolumeCommand<'_> {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum DataChoiceError {
+    #[error("{from} has no data of {claim}, or does not respond")]
+    NoDataOnNode { from: String, claim: String },
+    #[error(
+        "{from} has both a directory and a copy of {claim} (`kube-config volume restore {claim}` uses its nightly backup)"
+    )]
+    AmbiguousNode { from: String, claim: String },
+    #[error("{other_node} has data of {claim} that its directory on {own_node} lacks")]
+    Conflict { other_node: String, claim: String, own_node: String },
+    #[error(
+        "the cluster was restored, and {silent_nodes} may have newer data of {claim}, but does not respond"
+    )]
+    MayBeOutdated { silent_nodes: String, claim: String },
+    #[error(
+        "{own_node} still has the volume, which `kube-config volume move` takes to another node without a loss"
+    )]
+    NotLost { own_node: String },
+    #[error("no node has a copy of {claim}")]
+    NoCopy { claim: String },
+    #[error("cannot choose the data of {claim}: {error}")]
+    Other { claim: String, error: String },
+}
+
 /// The error says why the user has to choose.
 fn choose_data<'a>(
     claim: &ClaimName,
     volume: &LocalVolume,
     survey: &'a VolumeSurvey,
     from: Option<&str>,
-) -> Result<&'a NodeData, String> {
+) -> Result<&'a NodeData, DataChoiceError> {
     let own_node = &volume.placement.node;
     if let Some(from) = from {
         return match select_data(survey, volume, from)[..] {
             [data] => Ok(data),
-            [] => Err(format!("{from} has no data of {claim}, or does not respond")),
-            _ => Err(format!(
-                "{from} has both a directory and a copy of {claim} (`kube-config volume restore {claim}` uses its nightly backup)"
-            )),
+            [] => Err(DataChoiceError::NoDataOnNode { from: from.to_string(), claim: claim.to_string() }),
+            _ => Err(DataChoiceError::AmbiguousNode { from: from.to_string(), claim: claim.to_string() }),
         };
     }
     match (survey.find_directory(volume), survey.find_conflict(volume)) {
-        (_, Some(other)) => {
-            Err(format!("{} has data of {claim} that its directory on {own_node} lacks", other.node))
-        }
+        (_, Some(other)) => Err(DataChoiceError::Conflict {
+            other_node: other.node.to_string(),
+            claim: claim.to_string(),
+            own_node: own_node.to_string(),
+        }),
         (Some(directory), None) if directory.is_from_before_restore() && !survey.silent_nodes.is_empty() => {
-            Err(format!(
-                "the cluster was restored, and {} may have newer data of {claim}, but does not respond",
-                survey.silent_nodes.join(" or ")
-            ))
+            Err(DataChoiceError::MayBeOutdated {
+                silent_nodes: survey.silent_nodes.join(" or ").to_string(),
+                claim: claim.to_string(),
+            })
         }
-        (Some(_), None) => Err(format!(
-            "{own_node} still has the volume, which `kube-config volume move` takes to another node without a loss"
-        )),
+        (Some(_), None) => Err(DataChoiceError::NotLost { own_node: own_node.to_string() }),
         (None, None) => survey.choose_newest(volume, "").map_err(|error| match error {
-            RecoveryError::NoData => format!("no node has a copy of {claim}"),
-            error => format!("cannot choose the data of {claim}: {error}"),
+            RecoveryError::NoData => DataChoiceError::NoCopy { claim: claim.to_string() },
+            error => DataChoiceError::Other { claim: claim.to_string(), error: error.to_string() },
         }),
     }
 }

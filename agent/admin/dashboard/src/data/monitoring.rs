@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use problem_finder::UsageSource;
 use problems::cluster_cache::ClusterCache;
 use problems::text::encode_url_component;
 use serde_json::Value;
@@ -12,7 +13,6 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::pages::chart::{ChartUnit, UsageChart};
-use problem_finder::UsageSource;
 
 const STORE_NAMESPACE: &str = "monitoring";
 const STORE_SERVICE: &str = "victoria-metrics";

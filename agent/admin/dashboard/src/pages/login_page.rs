@@ -59,7 +59,7 @@ pub(crate) async fn sign_in(State(state): State<HandlerState>, request: Request)
     let token = form.token.trim();
     if let Err(error) = check_token(&state, token, is_open).await {
         let template = login_template(&state, &form.next, is_confidential);
-        return html_response(&LoginTemplate { error: &error, ..template });
+        return html_response(&LoginTemplate { error: &error.to_string(), ..template });
     }
     let id = state.sessions.start(token, client);
     redirect(local_path(&form.next), session_cookie(Some(id), is_encrypted))
@@ -87,10 +87,23 @@ pub(crate) async fn sign_out(State(state): State<HandlerState>, headers: HeaderM
     redirect("/", session_cookie(None, false))
 }
 
-/// Returns the reason for users if the token cannot be used for these pages.
-async fn check_token(state: &HandlerState, token: &str, is_open: bool) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+enum SignInError {
+    #[error("This is not a token.")]
+    NoToken,
+    #[error("This token may not list the pods of all namespaces, which these pages show.")]
+    TooFewRights,
+    #[error("The API does not know this token, or it has expired.")]
+    UnknownToken,
+    #[error("The API cannot check the token now. Try again in a moment.")]
+    ApiUnavailable,
+    #[error("The API refuses this token: {message}")]
+    Refused { message: String },
+}
+
+async fn check_token(state: &HandlerState, token: &str, is_open: bool) -> Result<(), SignInError> {
     if !is_token(token) {
-        return Err("This is not a token.".to_owned());
+        return Err(SignInError::NoToken);
     }
     let result = match is_open {
         true => state.token_client.verify_token(token).await.map(|()| true),
@@ -98,15 +111,11 @@ async fn check_token(state: &HandlerState, token: &str, is_open: bool) -> Result
     };
     match result {
         Ok(true) => Ok(()),
-        Ok(false) => {
-            Err("This token may not list the pods of all namespaces, which these pages show.".to_owned())
-        }
-        Err(TokenError::Invalid) => Err("The API does not know this token, or it has expired.".to_owned()),
-        Err(TokenError::ApiUnavailable) => {
-            Err("The API cannot check the token now. Try again in a moment.".to_owned())
-        }
+        Ok(false) => Err(SignInError::TooFewRights),
+        Err(TokenError::Invalid) => Err(SignInError::UnknownToken),
+        Err(TokenError::ApiUnavailable) => Err(SignInError::ApiUnavailable),
         Err(TokenError::Forbidden(message) | TokenError::Refused(message)) => {
-            Err(format!("The API refuses this token: {message}"))
+            Err(SignInError::Refused { message: message.to_string() })
         }
     }
 }

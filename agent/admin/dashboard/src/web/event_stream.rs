@@ -9,13 +9,13 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use http::{StatusCode, header};
+use problem_finder::ViewerGuard;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::sleep;
 
 use crate::pages::handler::HandlerState;
 use crate::pages::render::PageSection;
 use crate::pages::rendered_sections::RenderedSections;
-use problem_finder::ViewerGuard;
 
 /// Maximum number of concurrent event streams. Each of them holds a connection.
 pub(crate) const MAX_EVENT_STREAMS: usize = 64;

@@ -1,10 +1,12 @@
 //! Tests of the reports of machines: their load, temperature and problems.
 
+use std::time::Duration;
+
+use axum::http::{Method, StatusCode};
+use tokio::time::{Instant, sleep};
+
 use crate::fake::node_object;
 use crate::{CREATION_TIMESTAMP, assert_contains, test_dashboard};
-use axum::http::{Method, StatusCode};
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn machines_are_shown_with_their_load_and_problems() {

@@ -24,12 +24,13 @@ use axum::body::{Body, BodyDataStream};
 use axum::http::{Method, Request, Response, StatusCode};
 use cluster::raft_status::RaftStatus;
 use dashboard::DashboardConfig;
-use fake::{FakeApi, node_object, pod_object, test_config, test_raft_status};
 use futures::StreamExt;
 use http_body_util::BodyExt;
 use serde_json::json;
 use tokio::sync::watch;
 use tower::ServiceExt;
+
+use fake::{FakeApi, node_object, pod_object, test_config, test_raft_status};
 
 const CREATION_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
 /// The sections of the page that change while a user views it.

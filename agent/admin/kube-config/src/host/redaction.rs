@@ -47,7 +47,7 @@ const PUBLIC_TABLES: [&str; 3] = ["eviction", "labels", "reserved"];
 const MIN_SECRET_LENGTH: usize = 6;
 
 /// The path of a file, and its text or the reason why it is missing.
-pub(crate) type SettingFile = (&'static str, Result<String, String>);
+pub(crate) type SettingFile = (&'static str, anyhow::Result<String>);
 
 /// Reads the settings without their secrets. Also returns these secrets, to find them in other files.
 pub(crate) fn read_settings(root: &Path) -> (Vec<SettingFile>, Vec<String>) {
@@ -59,8 +59,8 @@ pub(crate) fn read_settings(root: &Path) -> (Vec<SettingFile>, Vec<String>) {
     for name in [AGENT_CONFIG_FILE, CARD_SETTINGS_FILE] {
         let text = match fs::read(root.join(name)) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => Err(error.to_string()),
-            Ok(bytes) => card_settings::decode_settings_file(bytes).map_err(|error| error.to_string()),
+            Err(error) => Err(error.into()),
+            Ok(bytes) => card_settings::decode_settings_file(bytes).map_err(Into::into),
         };
         files.push((name, text.and_then(|text| redact_toml(&text, &mut secrets))));
     }
@@ -69,10 +69,11 @@ pub(crate) fn read_settings(root: &Path) -> (Vec<SettingFile>, Vec<String>) {
 
 /// Returns the settings in a TOML file without its secrets, and appends the removed texts to `secrets`. Fails if the file
 /// is invalid, because its structure is then unknown.
-fn redact_toml(text: &str, secrets: &mut Vec<String>) -> Result<String, String> {
-    let mut table: toml::Table = toml::from_str(text).map_err(|error| describe_toml_error(text, &error))?;
+fn redact_toml(text: &str, secrets: &mut Vec<String>) -> anyhow::Result<String> {
+    let mut table: toml::Table =
+        toml::from_str(text).map_err(|error| anyhow::anyhow!(describe_toml_error(text, &error)))?;
     redact_table(&mut table, secrets);
-    toml::to_string(&table).map_err(|error| error.to_string())
+    Ok(toml::to_string(&table)?)
 }
 
 fn redact_table(table: &mut toml::Table, secrets: &mut Vec<String>) {
@@ -185,7 +186,7 @@ mod tests {
         let redacted = redact_toml(text, &mut secrets).unwrap();
         assert!(redacted.contains("api_port = 6443") && !redacted.contains("sesame"), "{redacted}");
         assert_eq!(secrets, ["open sesame", "a", "b"]);
-        let error = redact_toml("password = \"open sesame\nx = 1\n", &mut secrets).unwrap_err();
+        let error = redact_toml("password = \"open sesame\nx = 1\n", &mut secrets).unwrap_err().to_string();
         assert!(error.starts_with("line ") && !error.contains("sesame"), "{error}");
     }
 
@@ -240,7 +241,7 @@ mod tests {
         let text = files[0].1.as_ref().unwrap();
         assert!(text.contains("node1") && !text.contains("horse"), "{text}");
         // The second file is invalid, so nothing of it can be kept.
-        assert!(files[1].1.as_ref().is_err_and(|error| !error.contains("sesame")), "{files:?}");
+        assert!(files[1].1.as_ref().is_err_and(|error| !error.to_string().contains("sesame")), "{files:?}");
         assert_eq!(secrets, ["open sesame", "correct-horse-battery-staple"]);
     }
 }

@@ -97,6 +97,6 @@ pub(crate) fn remove_findings_about_absence(hidden_objects: &[InputObject], find
     for id in hidden_objects.iter().map(|input| &input.object.id) {
         let text =
             format!("{} {}/{} does not exist", id.kind, id.namespace_or_default(), id.name).to_lowercase();
-        findings.retain(|finding| !finding.message.to_lowercase().contains(&text));
+        findings.retain(|(_, finding)| !finding.message.to_lowercase().contains(&text));
     }
 }

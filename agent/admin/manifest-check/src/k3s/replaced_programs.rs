@@ -1,10 +1,11 @@
 //! Recognizes the charts and images of programs whose work Bramble does itself.
 
 use agent_socket::FindingStatus;
+use ingress::RouteFindingKind;
 use resources::rules::ingress_classes::{AdoptedClass, INGRESS_CLASS_ANNOTATION};
 use resources::{array_at, str_at};
 
-use crate::findings::{API_REFUSAL_PREFIX, FindingList, InputObject, MISSING_ADDON_PREFIX};
+use crate::findings::{FindingCode, FindingList, InputObject};
 use crate::input::releases::{find_chart_releases, find_chart_values};
 
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
@@ -122,10 +123,10 @@ pub(crate) fn qualify_findings_about_routes(objects: &[InputObject], findings: &
         let ProgramRole::IngressController(class) = program.role else { continue };
         let routes = objects.iter().filter(|input| belongs_to_controller(input, class));
         let routes: Vec<String> = routes.map(|input| input.object.id.to_string()).collect();
-        for finding in findings.iter_mut() {
+        for (code, finding) in findings.iter_mut_with_codes() {
             let is_refused_by_ingress =
-                finding.status == FindingStatus::Problem && !finding.message.starts_with(API_REFUSAL_PREFIX);
-            if (is_refused_by_ingress || finding.message.starts_with(MISSING_ADDON_PREFIX))
+                finding.status == FindingStatus::Problem && *code != FindingCode::ApiRefusal;
+            if (is_refused_by_ingress || matches!(code, FindingCode::MissingAddon(_)))
                 && finding.object.as_ref().is_some_and(|object| routes.contains(object))
             {
                 finding.status = FindingStatus::Warning;
@@ -148,17 +149,15 @@ pub(crate) fn remove_findings_about_other_classes(objects: &[InputObject], findi
         !["bramble.io/", "traefik.io/"].iter().any(|prefix| controller.starts_with(prefix))
     });
     classes.extend(other_gateway_classes.map(|class| class.object.id.name.clone()));
-    for class in &classes {
-        let text = format!("does not serve the class {class}: install its controller");
-        findings.retain(|finding| !finding.message.contains(&text));
-    }
+    findings.retain(|(code, _)| !matches!(code, FindingCode::Route(RouteFindingKind::OtherClass(class)) if classes.contains(class)));
     let has_other_controller = |gateway: &InputObject| {
         classes.iter().any(|class| class == str_at(&gateway.object.content, "/spec/gatewayClassName"))
     };
     if of_kind("Gateway").next().is_some() && of_kind("Gateway").all(has_other_controller) {
         // The add-on gateway-api is not recommended, because it would replace the other controller's definitions.
-        let texts = [&format!("{MISSING_ADDON_PREFIX}gateway-api"), "needs a Gateway that Bramble serves"];
-        findings.retain(|finding| !texts.iter().any(|text| finding.message.starts_with(text)));
+        let codes =
+            [FindingCode::MissingAddon("gateway-api"), FindingCode::Route(RouteFindingKind::NoServedGateway)];
+        findings.retain(|(code, _)| !codes.contains(code));
     }
 }
 

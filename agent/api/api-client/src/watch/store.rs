@@ -50,23 +50,33 @@ impl<K> ObjectStore<K> {
     }
 }
 
-impl<K: Resource> ObjectStore<K> {
+impl<K> ObjectStore<K> {
+    /// Lets a kind that is not installed count as a complete, empty list. Returns whether the store changed.
+    pub(crate) fn mark_kind_missing(&self) -> bool {
+        self.0.send_if_modified(|objects| objects.is_none() && objects.replace(HashMap::new()).is_none())
+    }
+
     /// Applies an event and returns whether the store changed. The objects of an incomplete list are
     /// collected in `listed_objects`.
-    pub(crate) fn apply_event(&self, event: ObjectEvent<K>, listed_objects: &mut ObjectsByName<K>) -> bool {
-        let key = |object: &K| namespaced_name(object.meta());
+    pub(crate) fn apply_event<T: Resource>(
+        &self,
+        event: ObjectEvent<T>,
+        listed_objects: &mut ObjectsByName<K>,
+        convert: impl Fn(T) -> Arc<K>,
+    ) -> bool {
+        let key = |object: &T| namespaced_name(object.meta());
         match event {
             ObjectEvent::Init => {
                 listed_objects.clear();
                 return false;
             }
             ObjectEvent::InitApply(object) => {
-                listed_objects.insert(key(&object), Arc::new(object));
+                listed_objects.insert(key(&object), convert(object));
                 return false;
             }
             ObjectEvent::InitDone => drop(self.0.send_replace(Some(std::mem::take(listed_objects)))),
             ObjectEvent::Apply(object) => self.0.send_modify(|objects| {
-                objects.get_or_insert_default().insert(key(&object), Arc::new(object));
+                objects.get_or_insert_default().insert(key(&object), convert(object));
             }),
             ObjectEvent::Delete(object) => self.0.send_modify(|objects| {
                 objects.get_or_insert_default().remove(&key(&object));
@@ -123,7 +133,7 @@ mod tests {
         ];
         for (event, has_changed, expected, is_ready) in steps {
             let step = format!("{event:?}");
-            assert_eq!(store.apply_event(event, &mut listed_objects), has_changed, "{step}");
+            assert_eq!(store.apply_event(event, &mut listed_objects, Arc::new), has_changed, "{step}");
             assert_eq!((names(&store).as_str(), store.is_ready()), (expected, is_ready), "{step}");
         }
     }

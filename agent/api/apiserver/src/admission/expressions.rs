@@ -55,6 +55,7 @@ pub(super) fn evaluate_match_condition<'v>(
 ) -> Result<bool, PolicyError> {
     let declared_names: Vec<_> =
         ["object", "oldObject", "request", "authorizer"].map(|name| (name, None)).to_vec();
-    let program = CelProgram::compile(expression, &declared_names).map_err(ExpressionError)?;
+    let program = CelProgram::compile(expression, &declared_names)
+        .map_err(|error| ExpressionError(error.to_string()))?;
     Ok(matches!(program.evaluate(variables, budget)?, CelValue::Bool(true)))
 }

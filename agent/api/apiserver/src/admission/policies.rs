@@ -48,7 +48,9 @@ impl PolicyPrograms {
             ["object", "oldObject", "request", "params", "namespaceObject", "variables", "authorizer"]
                 .map(|name| (name, None))
                 .to_vec();
-        let compile = |text: &str| CelProgram::compile(text, &names).map_err(ExpressionError);
+        let compile = |text: &str| {
+            CelProgram::compile(text, &names).map_err(|error| ExpressionError(error.to_string()))
+        };
         let compile_all = |pointer: &str| {
             array_at(spec, pointer).iter().map(|item| compile(str_at(item, "/expression"))).collect()
         };

@@ -140,7 +140,9 @@ impl ObjectStorage {
         let response =
             self.webhook_client.post(self, &webhook["clientConfig"], &query, &review, timeout).await;
         let result = response.map_err(|error| format!("failed: {}", describe_error(&error)));
-        let result = result.and_then(|response| conversion::read_converted_objects(&review, response));
+        let result = result.and_then(|response| {
+            conversion::read_converted_objects(&review, response).map_err(|error| error.to_string())
+        });
         result.map_err(|message| {
             Status::without_reason(format!(
                 "conversion webhook for {source_version}, Kind={} {message}",

@@ -96,7 +96,7 @@ impl WriteLimits {
             if priority == WritePriority::Essential { 0 } else { (bytes / 1024 + 1).min(MAX_PENDING_KIB) };
         let _permits = self.pending_writes.acquire_many(kib as u32).await.map_err(|_| CommitError::Closed)?;
         let space = kv.space();
-        self.check(space, priority, growth).map_err(CommitError::NoSpace)?;
+        self.check(space, priority, growth)?;
         if priority == WritePriority::Ordinary && growth > 0 && space.is_near_quota() {
             context.add_warnings([format!(
                 "{}: delete objects that are no longer needed",
@@ -106,8 +106,7 @@ impl WriteLimits {
         kv.commit(Txn { writes }).await
     }
 
-    /// Returns the reason if the write is refused.
-    fn check(&self, space: StoreSpace, priority: WritePriority, growth: i64) -> Result<(), String> {
+    fn check(&self, space: StoreSpace, priority: WritePriority, growth: i64) -> Result<(), CommitError> {
         let headroom_end = self.update_headroom(space);
         let (refusing_disk, is_above_limit) = match priority {
             WritePriority::Essential => return Ok(()),
@@ -118,18 +117,18 @@ impl WriteLimits {
         };
         // A write to a stalled or unwritable disk passes here, because the store refuses it with a more exact error.
         if (refusing_disk..DiskSpace::Stalled).contains(&space.disk) {
-            return Err(
+            return Err(CommitError::NoSpace(
                 "the disks of the voters are full. Reads and deletions still work: delete pods, volumes or \
                         files on the nodes that `kube-config info` lists as voters"
                     .to_owned(),
-            );
+            ));
         }
         if is_above_limit && growth > 0 {
-            return Err(format!(
+            return Err(CommitError::NoSpace(format!(
                 "{}, which depends on the memory of the smallest voter or learner. Reads and deletions still work: \
                  delete objects that are no longer needed",
                 self.describe_usage(space)
-            ));
+            )));
         }
         Ok(())
     }

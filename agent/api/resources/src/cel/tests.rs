@@ -152,7 +152,8 @@ fn schemas_set_types_and_reject_unknown_fields() {
         "list": {"type": "array", "items": {"type": "object", "properties": {"a": {"type": "integer"}}}}}}));
     let object =
         json!({"n": 1, "when": "2026-01-01T00:00:00Z", "for": "90m", "set": ["a", "b"], "list": [{"a": 1}]});
-    let compile = |text: &str| CelProgram::compile(text, &[("self", Some(&schema))]);
+    let compile =
+        |text: &str| CelProgram::compile(text, &[("self", Some(&schema))]).map_err(|error| error.to_string());
     for text in [
         "type(self.n) == double",
         "self.when < timestamp('2027-01-01T00:00:00Z')",

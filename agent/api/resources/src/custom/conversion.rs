@@ -24,61 +24,100 @@ pub fn build_conversion_review(
     review
 }
 
-/// Returns the converted objects from a webhook's response, in the order of the request, or an error message
-/// if the response is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ConversionError {
+    #[error("failed: expected webhook response of {expected}, got {actual}")]
+    WrongKind { expected: String, actual: String },
+    #[error("failed: no response provided")]
+    NoResponse,
+    #[error("failed: expected response.uid={expected_uid:?}, got {uid:?}")]
+    WrongUid { expected_uid: String, uid: String },
+    #[error("failed: response.result.status was '{status}', not 'Success'")]
+    NoSuccess { status: String },
+    #[error("failed: {message}")]
+    Refused { message: String },
+    #[error("returned {0} objects, expected {1}")]
+    WrongCount(usize, usize),
+    #[error("returned invalid converted object at index {0}: {1}")]
+    InvalidObject(usize, ConvertedObjectError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConvertedObjectError {
+    #[error("invalid {field_name} (expected {expected}, received {actual})")]
+    WrongType { field_name: String, expected: String, actual: String },
+    #[error("must have the same {field_name}: {expected} != {actual}")]
+    OtherIdentity { field_name: String, expected: String, actual: String },
+    #[error("invalid metadata.{field} in converted object")]
+    InvalidMetadata { field: String },
+    #[error("{field}: {message}")]
+    InvalidField { field: String, message: String },
+}
+
+/// Returns the converted objects from a webhook's response, in the order of the request.
 pub fn read_converted_objects(
     request_review: &Value,
     mut response_review: Value,
-) -> Result<Vec<Value>, String> {
+) -> Result<Vec<Value>, ConversionError> {
     let request = &request_review["request"];
     let version_and_kind =
         |review: &Value| format!("{}, Kind={}", str_at(review, "/apiVersion"), str_at(review, "/kind"));
     let is_v1 = request_review["apiVersion"] == "apiextensions.k8s.io/v1";
     if is_v1 && version_and_kind(request_review) != version_and_kind(&response_review) {
-        return Err(format!(
-            "failed: expected webhook response of {}, got {}",
-            version_and_kind(request_review),
-            version_and_kind(&response_review)
-        ));
+        return Err(ConversionError::WrongKind {
+            expected: version_and_kind(request_review).to_string(),
+            actual: version_and_kind(&response_review).to_string(),
+        });
     }
     let mut response = response_review["response"].take();
     if !response.is_object() {
-        return Err("failed: no response provided".to_owned());
+        return Err(ConversionError::NoResponse);
     }
     let (expected_uid, uid) = (str_at(request, "/uid"), str_at(&response, "/uid"));
     if is_v1 && expected_uid != uid {
-        return Err(format!("failed: expected response.uid={expected_uid:?}, got {uid:?}"));
+        return Err(ConversionError::WrongUid {
+            expected_uid: expected_uid.to_string(),
+            uid: uid.to_string(),
+        });
     }
     match (str_at(&response, "/result/status"), str_at(&response, "/result/message")) {
         ("Success", _) => {}
         (status, "") => {
-            return Err(format!("failed: response.result.status was '{status}', not 'Success'"));
+            return Err(ConversionError::NoSuccess { status: status.to_string() });
         }
-        (_, message) => return Err(format!("failed: {message}")),
+        (_, message) => return Err(ConversionError::Refused { message: message.to_string() }),
     }
     let Value::Array(response_objects) = response["convertedObjects"].take() else {
-        return Err(format!("returned 0 objects, expected {}", array_at(request, "/objects").len()));
+        return Err(ConversionError::WrongCount(0, array_at(request, "/objects").len()));
     };
     let originals = array_at(request, "/objects");
     if response_objects.len() != originals.len() {
-        return Err(format!("returned {} objects, expected {}", response_objects.len(), originals.len()));
+        return Err(ConversionError::WrongCount(response_objects.len(), originals.len()));
     }
     let converted_objects =
         originals.iter().zip(response_objects).enumerate().map(|(i, (original, object))| {
             restore_metadata(original, object, str_at(request, "/desiredAPIVersion"))
-                .map_err(|message| format!("returned invalid converted object at index {i}: {message}"))
+                .map_err(|defect| ConversionError::InvalidObject(i, defect))
         });
     converted_objects.collect()
 }
 
 /// Restores the original metadata in a converted object. Webhooks can only change labels and annotations.
-fn restore_metadata(original: &Value, mut object: Value, desired_version: &str) -> Result<Value, String> {
+fn restore_metadata(
+    original: &Value,
+    mut object: Value,
+    desired_version: &str,
+) -> Result<Value, ConvertedObjectError> {
     for (field_name, pointer, expected) in
         [("groupVersion", "/apiVersion", desired_version), ("kind", "/kind", str_at(original, "/kind"))]
     {
         let actual = str_at(&object, pointer);
         if actual != expected {
-            return Err(format!("invalid {field_name} (expected {expected}, received {actual})"));
+            return Err(ConvertedObjectError::WrongType {
+                field_name: field_name.to_string(),
+                expected: expected.to_string(),
+                actual: actual.to_string(),
+            });
         }
     }
     for (field_name, pointer) in
@@ -86,7 +125,11 @@ fn restore_metadata(original: &Value, mut object: Value, desired_version: &str) 
     {
         let (expected, actual) = (str_at(original, pointer), str_at(&object, pointer));
         if expected != actual {
-            return Err(format!("must have the same {field_name}: {expected} != {actual}"));
+            return Err(ConvertedObjectError::OtherIdentity {
+                field_name: field_name.to_string(),
+                expected: expected.to_string(),
+                actual: actual.to_string(),
+            });
         }
     }
     let mut merged_metadata = object_at(original, "/metadata").cloned().unwrap_or_default();
@@ -94,7 +137,7 @@ fn restore_metadata(original: &Value, mut object: Value, desired_version: &str) 
         match object["metadata"][field].take() {
             Value::Null => drop(merged_metadata.remove(field)),
             Value::Object(map) => drop(merged_metadata.insert(field.to_owned(), map.into())),
-            _ => return Err(format!("invalid metadata.{field} in converted object")),
+            _ => return Err(ConvertedObjectError::InvalidMetadata { field: field.to_string() }),
         }
     }
     object["metadata"] = merged_metadata.into();
@@ -105,7 +148,10 @@ fn restore_metadata(original: &Value, mut object: Value, desired_version: &str) 
         let annotations = &object["metadata"]["annotations"];
         metadata::validate_annotations(annotations, "metadata.annotations", &mut causes);
         if let Some(cause) = causes.first() {
-            return Err(format!("{}: {}", cause.field, cause.message));
+            return Err(ConvertedObjectError::InvalidField {
+                field: cause.field.to_string(),
+                message: cause.message.to_string(),
+            });
         }
     }
     Ok(object)
@@ -131,7 +177,7 @@ mod tests {
         let mut response_review = json!({"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "response": {
             "uid": "u", "result": {"status": "Success"}, "convertedObjects": [toy_object("v2", json!({"c": "d"}))]}});
         change(&mut response_review);
-        read_converted_objects(&request_review, response_review)
+        read_converted_objects(&request_review, response_review).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -200,11 +200,6 @@ fn has_bit(bits: u64, number: i8) -> bool {
     u32::try_from(number).is_ok_and(|n| bits.checked_shr(n).unwrap_or(0) & 1 == 1)
 }
 
-/// Returns the API's message if the schedule is invalid.
-pub fn validate_cron_schedule(schedule: &str) -> Result<(), String> {
-    CronSchedule::parse(schedule).map(|_| ()).map_err(|error| error.to_string())
-}
-
 /// The annotation of a CronJob with the time after which its edited schedule applies. Without the annotation, moving a
 /// nightly run from 02:00 to 03:00 at noon would look like a missed run.
 pub const SCHEDULE_START_ANNOTATION: &str = "bramble.io/schedule-start";
@@ -290,6 +285,10 @@ fn parse_cron_value(text: &str, least: u32, words: &[&str]) -> Result<u32, Parse
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn validate_cron_schedule(schedule: &str) -> Result<(), String> {
+        CronSchedule::parse(schedule).map(|_| ()).map_err(|error| error.to_string())
+    }
 
     #[test]
     fn invalid_schedules_are_rejected() {

@@ -138,7 +138,7 @@ fn validate_schedule(schedule: &str) -> Vec<String> {
     if schedule.contains("TZ") {
         return vec!["cannot use TZ or CRON_TZ in schedule, use timeZone field instead".to_owned()];
     }
-    cron::validate_cron_schedule(schedule).err().into_iter().collect()
+    cron::CronSchedule::parse(schedule).err().iter().map(ToString::to_string).collect()
 }
 
 fn validate_time_zone(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {

@@ -11,7 +11,7 @@ use crate::values::percent_encoding::decode_escape;
 pub struct ParseUrlError {
     url: String,
     /// Go's own text, which messages of the API contain.
-    reason: String,
+    reason: UrlDefect,
 }
 
 /// A URL as Go's `url.URL` holds it.
@@ -25,6 +25,34 @@ pub struct GoUrl {
     raw_query: String,
     /// What follows the scheme if it does not begin with a slash, as in `mailto:a@example.com`.
     opaque: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum UrlDefect {
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("empty url")]
+    Empty,
+    #[error("invalid URI for request")]
+    NoRequestUri,
+    #[error("first path segment in URL cannot contain colon")]
+    ColonInFirstSegment,
+    #[error("missing protocol scheme")]
+    MissingScheme,
+    #[error("net/url: invalid userinfo")]
+    InvalidUser,
+    #[error("invalid port {port:?} after host")]
+    InvalidPort { port: String },
+    #[error("missing ']' in host")]
+    MissingBracket,
+    #[error("invalid IP-literal")]
+    InvalidLiteral,
+    #[error("invalid host: ParseAddr({literal:?}): unable to parse IP")]
+    InvalidAddress { literal: String },
+    #[error("invalid character {character:?} in host name")]
+    InvalidHostCharacter { character: String },
+    #[error("invalid URL escape {escape:?}")]
+    InvalidEscape { escape: String },
 }
 
 /// The part of a URL that a text belongs to. Each part has its own rules for percent-encoding.
@@ -82,12 +110,12 @@ impl GoUrl {
     }
 }
 
-fn parse_url(text: &str, is_request_uri: bool) -> Result<GoUrl, String> {
+fn parse_url(text: &str, is_request_uri: bool) -> Result<GoUrl, UrlDefect> {
     if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
-        return Err("net/url: invalid control character in URL".to_owned());
+        return Err(UrlDefect::ControlCharacter);
     }
     if text.is_empty() && is_request_uri {
-        return Err("empty url".to_owned());
+        return Err(UrlDefect::Empty);
     }
     if text == "*" {
         return Ok(GoUrl { escaped_path: text.to_owned(), ..GoUrl::default() });
@@ -101,10 +129,10 @@ fn parse_url(text: &str, is_request_uri: bool) -> Result<GoUrl, String> {
             return Ok(url);
         }
         if is_request_uri {
-            return Err("invalid URI for request".to_owned());
+            return Err(UrlDefect::NoRequestUri);
         }
         if rest.split('/').next().is_some_and(|segment| segment.contains(':')) {
-            return Err("first path segment in URL cannot contain colon".to_owned());
+            return Err(UrlDefect::ColonInFirstSegment);
         }
     }
     let has_authority = !scheme.is_empty() || (!is_request_uri && !rest.starts_with("///"));
@@ -119,12 +147,12 @@ fn parse_url(text: &str, is_request_uri: bool) -> Result<GoUrl, String> {
 }
 
 /// Splits a URL into its scheme, which may be empty, and what follows the colon.
-fn split_scheme(text: &str) -> Result<(&str, &str), String> {
+fn split_scheme(text: &str) -> Result<(&str, &str), UrlDefect> {
     for (index, byte) in text.bytes().enumerate() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' => {}
             b'0'..=b'9' | b'+' | b'-' | b'.' if index > 0 => {}
-            b':' if index == 0 => return Err("missing protocol scheme".to_owned()),
+            b':' if index == 0 => return Err(UrlDefect::MissingScheme),
             b':' => return Ok((&text[..index], &text[index + 1..])),
             _ => break,
         }
@@ -133,36 +161,36 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
 }
 
 /// Returns the host and port of `user:password@host:port`.
-fn parse_authority(authority: &str) -> Result<String, String> {
+fn parse_authority(authority: &str) -> Result<String, UrlDefect> {
     let Some((user, host)) = authority.rsplit_once('@') else { return parse_host(authority) };
     let host = parse_host(host)?;
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&byte);
     if !user.bytes().all(is_valid) {
-        return Err("net/url: invalid userinfo".to_owned());
+        return Err(UrlDefect::InvalidUser);
     }
     percent_decode(user, UrlPart::Other)?;
     Ok(host)
 }
 
-fn parse_host(host: &str) -> Result<String, String> {
+fn parse_host(host: &str) -> Result<String, UrlDefect> {
     let check_port = |port: &str| {
-        if is_optional_port(port) { Ok(()) } else { Err(format!("invalid port {port:?} after host")) }
+        if is_optional_port(port) { Ok(()) } else { Err(UrlDefect::InvalidPort { port: port.to_string() }) }
     };
     let Some(opening_bracket) = host.rfind('[') else {
         check_port(host.find(':').map_or("", |colon_index| &host[colon_index..]))?;
         return percent_decode(host, UrlPart::Host);
     };
-    let closing_bracket = host.rfind(']').ok_or("missing ']' in host")?;
+    let closing_bracket = host.rfind(']').ok_or(UrlDefect::MissingBracket)?;
     check_port(&host[closing_bracket + 1..])?;
     // Only an IPv6 address may be in brackets, with a zone after `%25`.
     let literal = host
         .get(opening_bracket + 1..closing_bracket)
         .filter(|_| opening_bracket == 0)
-        .ok_or("invalid IP-literal")?;
+        .ok_or(UrlDefect::InvalidLiteral)?;
     let (address, zone) = literal.split_at(literal.find("%25").unwrap_or(literal.len()));
     let address = percent_decode(address, UrlPart::Host)?;
     if address.parse::<Ipv6Addr>().is_err() || zone == "%25" {
-        return Err(format!("invalid host: ParseAddr({literal:?}): unable to parse IP"));
+        return Err(UrlDefect::InvalidAddress { literal: literal.to_string() });
     }
     Ok(format!("[{address}{}]{}", percent_decode(zone, UrlPart::Ipv6Zone)?, &host[closing_bracket + 1..]))
 }
@@ -172,7 +200,7 @@ fn is_optional_port(text: &str) -> bool {
     text.is_empty() || text.strip_prefix(':').is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()))
 }
 
-fn escaped_path(path: &str) -> Result<String, String> {
+fn escaped_path(path: &str) -> Result<String, UrlDefect> {
     let decoded_bytes = percent_decode_bytes(path, UrlPart::Path)?;
     if path.bytes().all(|byte| b"!'()*[]%".contains(&byte) || !must_escape(byte, UrlPart::Path)) {
         return Ok(path.to_owned());
@@ -200,12 +228,12 @@ fn must_escape(byte: u8, part: UrlPart) -> bool {
     }
 }
 
-fn percent_decode(text: &str, part: UrlPart) -> Result<String, String> {
+fn percent_decode(text: &str, part: UrlPart) -> Result<String, UrlDefect> {
     // Go's strings may hold invalid UTF-8. Here such bytes are replaced.
     percent_decode_bytes(text, part).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn percent_decode_bytes(text: &str, part: UrlPart) -> Result<Vec<u8>, String> {
+fn percent_decode_bytes(text: &str, part: UrlPart) -> Result<Vec<u8>, UrlDefect> {
     let in_host = matches!(part, UrlPart::Host | UrlPart::Ipv6Zone);
     let bytes = text.as_bytes();
     let mut decoded_bytes = Vec::with_capacity(bytes.len());
@@ -213,14 +241,15 @@ fn percent_decode_bytes(text: &str, part: UrlPart) -> Result<Vec<u8>, String> {
     while let Some(&byte) = bytes.get(index) {
         if byte != b'%' {
             if in_host && byte.is_ascii() && must_escape(byte, part) {
-                return Err(format!("invalid character {:?} in host name", char::from(byte).to_string()));
+                return Err(UrlDefect::InvalidHostCharacter { character: char::from(byte).to_string() });
             }
             decoded_bytes.push(if byte == b'+' && part == UrlPart::Query { b' ' } else { byte });
             index += 1;
             continue;
         }
         let escape = &bytes[index..bytes.len().min(index + 3)];
-        let invalid_escape = || format!("invalid URL escape {:?}", String::from_utf8_lossy(escape));
+        let invalid_escape =
+            || UrlDefect::InvalidEscape { escape: String::from_utf8_lossy(escape).to_string() };
         let value = decode_escape(escape).ok_or_else(invalid_escape)?;
         // As in Go, only non-ASCII bytes may be percent-encoded in a host. A zone may also encode bytes that
         // are valid in a host.

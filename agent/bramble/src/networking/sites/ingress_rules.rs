@@ -1,13 +1,13 @@
 //! Tells the pod network where clients reach the ingress, for the packet rules that keep the ingress and pods apart.
 
 use api_client::WatchProgress;
+use floating_address::FloatingAddresses;
 use network::IngressFrontends;
+use pod_network::NodePodNetwork;
 use problem_kinds::{FaultImpact, FaultRegistry, NodeFault, ProblemKind, Remedy};
 use tokio::sync::watch;
 
 use crate::networking::sites::ingress_supervisor::IngressSupervisor;
-use floating_address::FloatingAddresses;
-use pod_network::NodePodNetwork;
 
 /// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
 /// The watch of the settings of `floating_addresses` has to report to `progress`.

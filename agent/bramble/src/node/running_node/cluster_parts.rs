@@ -7,26 +7,23 @@ use std::time::Duration;
 use bramble_control_plane::membership::api::MemberUpdate;
 use bramble_control_plane::membership::member_sync::{self, MemberUpdateReporter};
 use bramble_control_plane::peers::member_discovery::MemberDiscovery;
-use bramble_control_plane::peers::raft_status::{self, RaftStatusMonitor};
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
 use cluster::join::ClusterNetworks;
-use cluster::raft_status::RaftStatus;
 use cluster_settings::SettingsSection;
+use dns::mdns::MulticastNames;
 use floating_address::{AddressSection, FloatingAddressTask};
-use tokio::sync::{Notify, watch};
+use manifests::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
+use node_address::{report_duplicate_addresses, report_range_overlap};
+use problem_service::NotifierTask;
 
 use super::NodeStarter;
+use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
 use crate::maintenance::settings::start_settings;
 use crate::maintenance::update_window::UpdateWindowTask;
 use crate::node::cluster_images::ClusterImages;
-use dns::mdns::MulticastNames;
-use manifests::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
-use node_address::{report_duplicate_addresses, report_range_overlap};
-use problem_service::LedgerService;
-use problem_service::{NotifierTask, OwnOutageReport};
 
 /// How often a node whose disk is full tries to save new address ranges.
 const RANGE_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -67,19 +64,7 @@ impl NodeStarter<'_> {
         }
     }
 
-    pub(super) fn start_raft_status_monitor(&self) -> watch::Receiver<RaftStatus> {
-        let raft_status_monitor = RaftStatusMonitor {
-            store_status: self.plane.store.status(),
-            roster: self.plane.roster.clone(),
-            own_name: self.state.member.name.clone(),
-            client: self.plane.client.clone(),
-        };
-        let raft_status = raft_status_monitor.spawn(self.spawner.tasks, self.spawner.shutdown);
-        self.spawner.spawn_until_shutdown(raft_status::log_leader_changes(raft_status.clone()));
-        raft_status
-    }
-
-    pub(super) fn start_floating_addresses(&self, raft_status: &watch::Receiver<RaftStatus>) {
+    pub(super) fn start_floating_addresses(&self) {
         let task = FloatingAddressTask {
             addresses: self.floating_addresses.clone(),
             cluster_id: self.state.cluster_id.clone(),
@@ -89,7 +74,7 @@ impl NodeStarter<'_> {
             settings_progress: self.progress.ingress_rules.clone(),
             client: self.client.clone(),
             roster: self.plane.roster.clone(),
-            raft_status: raft_status.clone(),
+            raft_status: self.raft_status.clone(),
             faults: self.spawner.faults.clone(),
             key_sync_request: self.plane.cluster_keys.sync_now.clone(),
             shutdown: self.spawner.shutdown.clone(),
@@ -107,7 +92,7 @@ impl NodeStarter<'_> {
     }
 
     /// Announces that this cluster was restored from a backup, and follows a cluster that replaces this one.
-    pub(super) fn start_incarnation_tasks(&self, restart_request: Arc<Notify>) {
+    pub(super) fn start_incarnation_tasks(&self) {
         self.spawner.spawn_until_shutdown(incarnation::announce_incarnation(
             self.plane.roster.clone(),
             self.state.member.id,
@@ -119,15 +104,15 @@ impl NodeStarter<'_> {
             credentials: self.plane.tls.credentials.subscribe(),
             api_port: self.config.api_port,
             membership: self.membership.clone(),
-            restart_request,
+            restart_request: self.restart_request.clone(),
         };
         self.spawner.spawn_until_shutdown(successor_follower.run());
     }
 
-    pub(super) fn start_range_watch(&self, restart_request: Arc<Notify>) -> Arc<OnceLock<ClusterNetworks>> {
+    pub(super) fn start_range_watch(&self) -> Arc<OnceLock<ClusterNetworks>> {
         let (client, own) = (self.plane.range_client(), self.state.settings.clone());
         let new_ranges = Arc::new(OnceLock::new());
-        let result = new_ranges.clone();
+        let (result, restart_request) = (new_ranges.clone(), self.restart_request.clone());
         self.spawner.spawn_until_shutdown(async move {
             let settings = client.wait_for_other_ranges(&own).await;
             result.get_or_init(|| settings);
@@ -232,14 +217,13 @@ impl NodeStarter<'_> {
         problems: problem_finder::ProblemFinder,
         backups: Arc<auto_backup::BackupService>,
         state_fetcher: StateFetcher,
-        raft_status: &watch::Receiver<RaftStatus>,
     ) {
         let task = UpdateWindowTask {
             node_client: self.client.clone(),
             config: self.config.clone(),
             node_name: self.state.member.name.clone(),
             access: self.plane.administrator_access(),
-            raft_status: raft_status.clone(),
+            raft_status: self.raft_status.clone(),
             problems,
             faults: self.spawner.faults.clone(),
             backups,
@@ -247,6 +231,15 @@ impl NodeStarter<'_> {
             state_copies: StateCopies::new(self.files.state_copies_directory(), self.state),
         };
         self.spawner.spawn_until_shutdown(task.run());
+    }
+
+    pub(super) fn start_backups(
+        &self,
+        images: runtime::LoadedImages,
+        volumes: Arc<local_volumes::VolumeCopyService>,
+    ) -> anyhow::Result<Arc<auto_backup::BackupService>> {
+        let (host, sources) = (restic_host(self.config)?, node_data_sources(self.config, images));
+        Ok(start_backups(self.plane, &self.state.cluster_id, &self.raft_status, host, sources, volumes))
     }
 
     pub(super) fn start_settings(
@@ -283,20 +276,16 @@ impl NodeStarter<'_> {
         Ok(addresses)
     }
 
-    pub(super) fn start_notifier(
-        &self,
-        ledger: LedgerService,
-        own_report: OwnOutageReport,
-        raft_status: &watch::Receiver<RaftStatus>,
-    ) {
+    pub(super) fn start_ledger_and_notifier(&self, problems: problem_finder::ProblemFinder) {
+        self.spawner.spawn_until_shutdown(self.ledger.clone().run(problems));
         let task = NotifierTask {
             kv: Arc::new(self.plane.cluster_keys.kv.clone()),
             store_status: self.plane.store.status(),
-            raft_status: raft_status.clone(),
-            ledger,
+            raft_status: self.raft_status.clone(),
+            ledger: self.ledger.clone(),
             members: self.plane.members.clone(),
             faults: self.spawner.faults.clone(),
-            own_report,
+            own_report: self.outage_report.clone(),
             outage_file: self.config.data_dir.join("reported-outage.json"),
             clock_origin: std::time::Instant::now(),
         };

@@ -4,27 +4,25 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bramble_control_plane::leader::store_waits::run_while_leading;
-use cluster::raft_status::RaftStatus;
 use detectors::{
     report_agent_restarts, report_api_faults, report_card_wear, report_disk_space, report_mounts,
     report_outside_names, report_process_restarts, report_stalled_listeners, report_volume_space,
 };
+use dns::node::resolv_conf;
 use ipnet::IpNet;
 use kubelet::Kubelet;
 use peer_probes::{PodPathProber, ProbeRound};
+use pod_network::{NodePodNetwork, PodNetworkController};
+use store::run_while_leading;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
-use crate::ports::status_pages::NodeMetrics;
-use dns::node::resolv_conf;
-use pod_network::{NodePodNetwork, PodNetworkController};
 
 /// The networks whose pods see the addresses of clients.
 pub(super) type ClientAddressNetworks = watch::Receiver<BTreeSet<IpNet>>;
 
 impl NodeStarter<'_> {
-    pub(super) fn start_detectors(&self, kubelet: &Arc<Kubelet>, metrics: &NodeMetrics) {
+    pub(super) fn start_detectors(&self, kubelet: &Arc<Kubelet>) {
         let (spawner, config) = (&self.spawner, self.config);
         let (node, faults) = (|| self.state.member.name.clone(), || spawner.faults.clone());
         spawner.spawn_until_shutdown(report_disk_space(node(), config.data_dir.clone(), faults()));
@@ -53,12 +51,12 @@ impl NodeStarter<'_> {
             config.file.clone(),
             config.data_dir.clone(),
             list_servers,
-            metrics.dns.clone(),
+            self.metrics.dns.clone(),
             faults(),
         );
         spawner.spawn_until_shutdown(names);
         spawner.spawn_until_shutdown(report_agent_restarts(node(), faults()));
-        let (proxy, ingress) = (metrics.proxy.clone(), self.progress.ingress.clone());
+        let (proxy, ingress) = (self.metrics.proxy.clone(), self.progress.ingress.clone());
         spawner.spawn_until_shutdown(ingress.clone().report_faults(faults()));
         let crashes = move || proxy.forwarder_crashes.get();
         spawner.spawn_until_shutdown(report_process_restarts(node(), "forwarder", crashes, faults()));
@@ -76,7 +74,6 @@ impl NodeStarter<'_> {
         &self,
         pod_network: &NodePodNetwork,
         controller: &PodNetworkController,
-        raft_status: &watch::Receiver<RaftStatus>,
     ) -> (ClientAddressNetworks, Arc<PodPathProber>) {
         let (client_address_networks, receiver) = watch::channel(BTreeSet::new());
         let (network, port) = (pod_network.clone(), self.config.kubelet_port);
@@ -96,14 +93,14 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(peer_probes::publish_unreachable_networks(
             move |peer| peer_probes::check_node(network.current_network(), peer, port),
             controller.subscribe_to_other_nodes(),
-            raft_status.clone(),
+            self.raft_status.clone(),
             self.unreachable_networks.clone(),
         ));
         let prober = PodPathProber::new(pod_network.network.clone(), self.plane.members.clone());
         let round = ProbeRound {
             prober: prober.clone(),
             other_nodes: controller.subscribe_to_other_nodes(),
-            raft_status: raft_status.clone(),
+            raft_status: self.raft_status.clone(),
             client_address_check,
         };
         self.spawner.spawn_until_shutdown(round.run(self.spawner.faults.clone()));

@@ -6,18 +6,21 @@ use std::sync::Arc;
 use anyhow::Result;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::membership::member_sync;
-use cluster::raft_status::RaftStatus;
+use detectors::NodeSelfTest;
 use kubelet::{CertificateExpiry, Kubelet};
 use network_policy::SitePorts;
+use peer_probes::PodPathProber;
+use pod_network::{HomeNetworkTask, NodePodNetwork, PodNetworkController};
 use runtime::ContainerRuntime;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use upgrade::{NodeUpgrader, run_update_checks};
 
 use super::NodeStarter;
 use super::health_parts::ClientAddressNetworks;
+use crate::maintenance::settings::settings_report_router;
 use crate::networking::cluster_dns::ClusterDns;
 use crate::networking::forwarder_process;
 use crate::networking::pod_network::{KubeletNetwork, ServiceNamespace};
@@ -30,13 +33,9 @@ use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
 use crate::ports::status_certificates::StatusCertificates;
-use crate::ports::status_pages::{NodeMetrics, StatusPageParts, agent_log_router};
+use crate::ports::status_pages::{StatusPageParts, agent_log_router};
 use crate::ports::status_port;
-use crate::ports::usage_reports::{KubeletStatistics, OwnUsageReport, UsageReportCollector};
-use detectors::NodeSelfTest;
-use peer_probes::PodPathProber;
-use pod_network::{HomeNetworkTask, NodePodNetwork, PodNetworkController};
-use problem_service::LedgerService;
+use crate::ports::usage_reports::{KubeletStatistics, UsageReportCollector};
 
 impl NodeStarter<'_> {
     pub(super) async fn detect_service_connections(&self) -> ServiceConnections {
@@ -44,18 +43,10 @@ impl NodeStarter<'_> {
         sys::run_blocking(move || ServiceConnections::detect(&config)).await
     }
 
-    pub(super) fn start_metrics(&self) -> NodeMetrics {
-        let metrics = NodeMetrics::new(self.config);
-        self.spawner.spawn_until_shutdown(metrics.machine.clone().run());
-        metrics
-    }
-
     /// Starts the pod network with its policies, and the tasks that use its watch of Nodes.
     pub(super) async fn start_pod_network(
         &self,
         site_ports: watch::Receiver<SitePorts>,
-        raft_status: &watch::Receiver<RaftStatus>,
-        restart_request: Arc<Notify>,
     ) -> Result<(NodePodNetwork, ClientAddressNetworks, Arc<PodPathProber>)> {
         let settings = &self.state.settings;
         let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
@@ -92,14 +83,13 @@ impl NodeStarter<'_> {
             self.progress.ingress_rules.clone(),
             self.spawner.faults.clone(),
         ));
-        let (client_address_receiver, prober) =
-            self.start_peer_probes(&pod_network, &pod_network_controller, raft_status);
+        let (client_address_receiver, prober) = self.start_peer_probes(&pod_network, &pod_network_controller);
         if let Some(saved_range) = self.state.pod_cidr {
             self.spawner.spawn_until_shutdown(request_restart_for_new_pod_range(
                 saved_range,
                 pod_network.clone(),
                 pod_network_controller.subscribe_to_node_changes(),
-                restart_request,
+                self.restart_request.clone(),
             ));
         }
         self.spawner.spawn_until_shutdown(pod_network_controller.run(
@@ -133,9 +123,6 @@ impl NodeStarter<'_> {
     pub(super) fn create_health_check(
         &self,
         pod_network: &NodePodNetwork,
-        metrics: &NodeMetrics,
-        raft_status: &watch::Receiver<RaftStatus>,
-        ledger: LedgerService,
     ) -> (NodeHealthCheck, OwnMachineReport) {
         let own_faults = OwnFaults {
             registry: self.spawner.faults.clone(),
@@ -144,18 +131,33 @@ impl NodeStarter<'_> {
         };
         let (node_name, reported_faults) = (self.state.member.name.clone(), own_faults.clone());
         let own_report = OwnMachineReport {
-            monitor: metrics.machine.clone(),
+            monitor: self.metrics.machine.clone(),
             list_faults: Arc::new(move || reported_faults.list()),
             served_pages: self.progress.ingress.served_pages.subscribe(),
             object_faults: self.spawner.faults.clone(),
         };
+        let ledger = self.ledger.clone();
         let machine_reports = Arc::new(MachineReportCollector {
             own_report: own_report.clone(),
             fetch_ledger: Box::new(move || Box::pin(ledger.clone().fetch_report())),
             members: self.plane.members.clone(),
         });
-        let (client, raft_status) = (self.plane.client.clone(), raft_status.clone());
+        let (client, raft_status) = (self.plane.client.clone(), self.raft_status.clone());
         (NodeHealthCheck { node_name, own_faults, client, raft_status, machine_reports }, own_report)
+    }
+
+    /// Returns what the kubelet's port serves to other nodes.
+    pub(super) fn create_node_routes(
+        &self,
+        report: OwnMachineReport,
+        prober: &Arc<PodPathProber>,
+    ) -> axum::Router {
+        report
+            .into_router()
+            .merge(prober.clone().router())
+            .merge(self.outage_report.clone().into_router())
+            .merge(self.ledger.router())
+            .merge(settings_report_router(self.settings.clone()))
     }
 
     /// Starts the kubelet and its port, which also serves `node_routes` to other nodes.
@@ -165,8 +167,8 @@ impl NodeStarter<'_> {
         listener: TcpListener,
         pod_network: &NodePodNetwork,
         node_routes: axum::Router,
-        usage_report: OwnUsageReport,
     ) -> Result<(Arc<Kubelet>, Arc<local_volumes::VolumeCopyService>)> {
+        let usage_report = self.usage_report.clone();
         let secondary_address = pod_network.secondary_address.clone();
         let kubelet_server = Kubelet::new(
             kubelet::KubeletConfig { secondary_address, ..self.kubelet_config()? },
@@ -275,7 +277,6 @@ impl NodeStarter<'_> {
         pod_network: &NodePodNetwork,
         service_connections: &ServiceConnections,
         client_address_networks: ClientAddressNetworks,
-        metrics: &NodeMetrics,
     ) {
         let name = &self.state.member.name;
         let settings = &self.state.settings;
@@ -298,7 +299,7 @@ impl NodeStarter<'_> {
             client_address_mark: network::CLIENT_ADDRESS_MARK,
             watch_health: self.watch_health.clone(),
             load_balancer_addresses: self.floating_addresses.load_balancers.clone(),
-            metrics: metrics.proxy.clone(),
+            metrics: self.metrics.proxy.clone(),
             faults: self.spawner.faults.clone(),
             ..proxy::ProxyConfig::new(
                 name,
@@ -335,7 +336,7 @@ impl NodeStarter<'_> {
             client: self.client.with_progress(&self.progress.dns),
             roster: self.plane.roster.clone(),
             watch_health: self.watch_health.clone(),
-            metrics: metrics.dns.clone(),
+            metrics: self.metrics.dns.clone(),
             faults: self.spawner.faults.clone(),
         };
         self.spawner.spawn_with_restart("dns", move |shutdown| cluster_dns.clone().run(shutdown));
@@ -345,8 +346,6 @@ impl NodeStarter<'_> {
         &self,
         listener: TcpListener,
         health_check: &NodeHealthCheck,
-        usage: UsageReportCollector,
-        metrics: &NodeMetrics,
     ) -> Result<(problem_finder::ProblemFinder, Arc<dashboard::SessionStore>)> {
         let certificates = StatusCertificates::new(self.plane.tls.kubelet_server.subscribe());
         self.spawner
@@ -357,7 +356,10 @@ impl NodeStarter<'_> {
                 health_check.raft_status.clone(),
             ),
             machine_reports: health_check.machine_reports.clone(),
-            usage: Arc::new(usage),
+            usage: Arc::new(UsageReportCollector {
+                own_report: self.usage_report.clone(),
+                nodes: self.plane.members.clone(),
+            }),
         };
         let parts = StatusPageParts {
             certificates: certificates.published.subscribe(),
@@ -370,7 +372,7 @@ impl NodeStarter<'_> {
             problems: problems.clone(),
             cluster_keys: &self.plane.cluster_keys,
             cluster_domain: &self.state.settings.domain,
-            metrics,
+            metrics: &self.metrics,
         };
         let dashboard::StatusPages { router, sessions } = parts.into_pages();
         self.spawner.tasks.spawn(status_port::serve_status_port(

@@ -95,7 +95,7 @@ impl NetworkConfigReader<'_> {
             let ssid = decode_ssid(name);
             let subject = format!("Wi-Fi {ssid:?}");
             match read_wifi_password(access_point) {
-                Err(reason) => self.refuse(&subject, &reason),
+                Err(reason) => self.refuse(&subject, &reason.to_string()),
                 Ok(_) if self.values.ssid.is_some() => {
                     self.refuse(&subject, "a node has only one Wi-Fi network")
                 }
@@ -221,21 +221,31 @@ fn read_default_gateway(route: YamlNode) -> Option<String> {
     route.take_text("via").filter(|_| is_default && route.0.is_empty())
 }
 
+#[derive(Debug, thiserror::Error)]
+enum AccessPointError {
+    #[error("a node only joins networks with WPA2 and a password")]
+    NoWpa,
+    #[error("Bramble does not support {0}")]
+    UnknownKey(String),
+    #[error("it has no password")]
+    NoPassword,
+}
+
 /// Returns the password of an access point, or the reason why a node must not join it. Every unknown key
 /// counts, because it may limit to which access points the node connects, or how.
-fn read_wifi_password(access_point: YamlNode) -> Result<String, String> {
+fn read_wifi_password(access_point: YamlNode) -> Result<String, AccessPointError> {
     let mut access_point = access_point.into_mapping().unwrap_or_default();
     // A node also finds hidden networks.
     access_point.take("hidden");
     access_point.take_if("mode", |mode| (mode.as_text()? == "infrastructure").then_some(()));
     let mut auth = access_point.take_mapping("auth");
     if auth.take_text("key-management").is_some_and(|method| method != "psk") {
-        return Err("a node only joins networks with WPA2 and a password".to_owned());
+        return Err(AccessPointError::NoWpa);
     }
     let password = auth.take_text("password").or(access_point.take_text("password"));
     match [access_point.remaining_keys(""), auth.remaining_keys("auth.")].concat().first() {
-        Some(key) => Err(format!("Bramble does not support {key}")),
-        None => password.ok_or_else(|| "it has no password".to_owned()),
+        Some(key) => Err(AccessPointError::UnknownKey(key.clone())),
+        None => password.ok_or(AccessPointError::NoPassword),
     }
 }
 

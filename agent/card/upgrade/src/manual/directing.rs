@@ -23,7 +23,7 @@ use crate::cluster_upgrade::{ClusterUpgradeError, list_nodes, patch_node};
 use crate::releases::fetch_head;
 use crate::source::is_web_address;
 use crate::window::decisions::{UpdateEnd, find_risks};
-use crate::window::director::{MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode};
+use crate::window::director::{HostError, MAX_TIME_BETWEEN_NODES, UpdateDirector, UpdateHost, UpdateMode};
 use crate::window::record::{RunningUpdate, UpdateWindowError};
 
 const STEP_INTERVAL: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ pub async fn direct_manual_upgrades(host: &impl UpdateHost, node_client: ApiClie
         wait_for_request(host.node_name(), node_client.clone()).await;
         let mut task = ManualUpgradeTask::new(host);
         while let Err(error) = task.run().await {
-            tracing::warn!(error, "cannot continue cluster upgrade yet");
+            tracing::warn!(error = format_error_chain(&*error), "cannot continue cluster upgrade yet");
             sleep(STEP_INTERVAL).await;
         }
     }
@@ -68,9 +68,9 @@ impl<'a, H: UpdateHost> ManualUpgradeTask<'a, H> {
         Self { host, director: UpdateDirector::new(host), server: None }
     }
 
-    async fn run(&mut self) -> Result<(), String> {
+    async fn run(&mut self) -> Result<(), HostError> {
         let client = self.host.create_client().await?;
-        while Box::pin(self.run_step(&client)).await.map_err(|error| format_error_chain(&error))? {
+        while Box::pin(self.run_step(&client)).await? {
             sleep(STEP_INTERVAL).await;
         }
         Ok(())
@@ -160,7 +160,7 @@ impl<H: UpdateHost> ManualMode<'_, H> {
 
     async fn back_up(&mut self) -> Result<Option<UpdateEnd>, ApiError> {
         self.report("making a backup".to_owned()).await;
-        let result = self.host.back_up().await;
+        let result = self.host.back_up().await.map_err(|error| format_error_chain(&*error));
         self.upgrade.update.backup = result.as_ref().ok().copied();
         let message = match result {
             Ok(backup) => backup.describe().to_owned(),
@@ -213,7 +213,12 @@ impl<H: UpdateHost> UpdateMode for ManualMode<'_, H> {
         Some(risk)
     }
 
-    async fn offer_bundle(&mut self, location: &str, node: &str, nodes: &[Node]) -> Result<String, String> {
+    async fn offer_bundle(
+        &mut self,
+        location: &str,
+        node: &str,
+        nodes: &[Node],
+    ) -> Result<String, HostError> {
         *self.server = None;
         if is_web_address(location) || node == self.host.node_name() {
             return Ok(location.to_owned());
@@ -221,13 +226,13 @@ impl<H: UpdateHost> UpdateMode for ManualMode<'_, H> {
         // The path is from an annotation. A user who may change Nodes must not get other files of this node.
         let directory = self.upgrade.keys_directory.clone();
         let keys = sys::run_blocking(move || TrustedKeys::load_directory(&directory)).await;
-        let keys = keys.map_err(|error| format_error_chain(&error))?;
-        fetch_head(location, &keys).await.map_err(|error| format_error_chain(&error))?;
+        let keys = keys?;
+        fetch_head(location, &keys).await?;
         let own_node = nodes.iter().find(|node| node.name_any() == self.host.node_name());
         let address = own_node.and_then(|node| ready_node_addresses(node).next()?.parse().ok());
         let server =
             BundleServer::start(Path::new(location), address.ok_or("this node reports no address")?).await;
-        Ok(self.server.insert(server.map_err(|error| error.to_string())?).url().to_owned())
+        Ok(self.server.insert(server?).url().to_owned())
     }
 
     async fn save(&mut self, update: RunningUpdate) -> Result<(), UpdateWindowError> {

@@ -13,6 +13,7 @@ use super::record::{ManualUpgrade, ManualUpgradeResult};
 use crate::annotations::UpgradeProgress;
 use crate::cluster_upgrade::upgrade_state_of;
 use crate::host::print_warning;
+use crate::window::HostError;
 
 /// Relative to the root directory.
 const DIRECTORY: &str = "var/log/bramble";
@@ -72,10 +73,13 @@ enum ClusterUpgradeState {
 
 impl ClusterUpgradeStatus {
     /// Returns `None` if the command has not run below `root`. `client` is awaited only if the file has no result.
-    pub async fn read(root: &Path, client: impl Future<Output = Result<ApiClient, String>>) -> Option<Self> {
+    pub async fn read(
+        root: &Path,
+        client: impl Future<Output = Result<ApiClient, HostError>>,
+    ) -> Option<Self> {
         let bytes = sys::ignore_missing(fs::read(root.join(DIRECTORY).join(FILE_NAME))).transpose()?;
         let status = match bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Err(error) => Err(format!("its record cannot be read: {error}")),
+            Err(error) => Err(UnknownStatusError::UnreadableRecord { error: error.to_string() }),
             Ok(LastClusterUpgrade::DirectedBy(name)) => {
                 read_node(&name, client).await.and_then(|node| Self::of_directing_node(&node))
             }
@@ -101,8 +105,8 @@ impl ClusterUpgradeStatus {
         Self::new(ClusterUpgradeState::Interrupted, text)
     }
 
-    fn of_directing_node(node: &Node) -> Result<Self, String> {
-        let upgrade = ManualUpgrade::of_node(node).ok_or("its request was removed")?;
+    fn of_directing_node(node: &Node) -> Result<Self, UnknownStatusError> {
+        let upgrade = ManualUpgrade::of_node(node).ok_or(UnknownStatusError::RequestRemoved)?;
         Ok(match &upgrade.result {
             None => Self::new(ClusterUpgradeState::Running, format!("running; {}", upgrade.last_message())),
             Some(ManualUpgradeResult::Done(outcome)) => {
@@ -115,8 +119,8 @@ impl ClusterUpgradeStatus {
 
     async fn of_outcome(
         mut outcome: ClusterUpgradeOutcome,
-        client: impl Future<Output = Result<ApiClient, String>>,
-    ) -> Result<Self, String> {
+        client: impl Future<Output = Result<ApiClient, HostError>>,
+    ) -> Result<Self, UnknownStatusError> {
         let Some(pending) = &outcome.pending else {
             return Ok(Self::new(ClusterUpgradeState::Done, outcome.to_string()));
         };
@@ -127,7 +131,7 @@ impl ClusterUpgradeStatus {
                 outcome.complete_pending();
                 return Ok(Self::new(ClusterUpgradeState::Done, outcome.to_string()));
             }
-            _ if !node.is_requested => return Err("its request was replaced or removed".to_owned()),
+            _ if !node.is_requested => return Err(UnknownStatusError::RequestReplaced),
             Some(UpgradeProgress::Failed(reason)) => {
                 (ClusterUpgradeState::Failed, format!("failed: {reason}"))
             }
@@ -140,16 +144,30 @@ impl ClusterUpgradeStatus {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum UnknownStatusError {
+    #[error("its record cannot be read: {error}")]
+    UnreadableRecord { error: String },
+    #[error("its request was removed")]
+    RequestRemoved,
+    #[error("its request was replaced or removed")]
+    RequestReplaced,
+    #[error("the Node {name} cannot be read ({error}); try `kube-config upgrade --status` later")]
+    UnreadableNode { name: String, error: String },
+}
+
 async fn read_node(
     name: &str,
-    client: impl Future<Output = Result<ApiClient, String>>,
-) -> Result<Node, String> {
+    client: impl Future<Output = Result<ApiClient, HostError>>,
+) -> Result<Node, UnknownStatusError> {
     let request = async {
-        ResourceApi::<Node>::all(client.await?).get(name).await.map_err(|error| error.user_message())
+        let client = client.await.map_err(|error| sys::format_error_chain(&*error))?;
+        ResourceApi::<Node>::all(client).get(name).await.map_err(|error| error.user_message())
     };
     let result =
         tokio::time::timeout(API_TIMEOUT, request).await.unwrap_or_else(|_| Err("no answer".to_owned()));
-    result.map_err(|error| {
-        format!("the Node {name} cannot be read ({error}); try `kube-config upgrade --status` later")
+    result.map_err(|error| UnknownStatusError::UnreadableNode {
+        name: name.to_string(),
+        error: error.to_string(),
     })
 }

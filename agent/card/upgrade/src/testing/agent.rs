@@ -14,6 +14,7 @@ use super::releases::TestReleases;
 use crate::ClusterUpdateSource;
 use crate::manual::directing::ManualUpgradeTask;
 use crate::manual::{ManualUpgrade, ManualUpgradeOptions, ManualUpgradePlan, ManualUpgradeResult};
+use crate::window::HostError;
 use crate::window::{UpdateBackup, UpdateHost};
 
 const FIRST_WINDOW: &str = "2027-01-03T03:00Z";
@@ -54,11 +55,11 @@ impl UpdateHost for SimulatedAgent {
         self.is_clock_set
     }
 
-    async fn load_index_and_keys(&self, _: Option<String>) -> Result<(String, TrustedKeys), String> {
+    async fn load_index_and_keys(&self, _: Option<String>) -> Result<(String, TrustedKeys), HostError> {
         Ok((self.releases.path("update-index.json"), self.releases.keys.clone()))
     }
 
-    async fn create_client(&self) -> Result<ApiClient, String> {
+    async fn create_client(&self) -> Result<ApiClient, HostError> {
         Ok(self.cluster.client())
     }
 
@@ -66,15 +67,15 @@ impl UpdateHost for SimulatedAgent {
         self.problems.clone()
     }
 
-    async fn back_up(&self) -> Result<UpdateBackup, String> {
+    async fn back_up(&self) -> Result<UpdateBackup, HostError> {
         *self.backup_count.lock() += 1;
         if self.does_backup_hang {
             std::future::pending::<()>().await;
         }
-        self.backup.clone()
+        Ok(self.backup.clone()?)
     }
 
-    async fn back_up_state(&self) -> Result<(), String> {
+    async fn back_up_state(&self) -> Result<(), HostError> {
         Ok(())
     }
 

@@ -16,7 +16,8 @@ use super::decisions::{
     ApplicationState, NodeFailure, UpdateEnd, find_risks, find_rollback, is_failure_obsolete,
 };
 use super::director::{
-    MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode, plan_node_updates,
+    HostError, MAX_TIME_BETWEEN_NODES, MAX_TIME_TO_FIRST_NODE, UpdateDirector, UpdateHost, UpdateMode,
+    plan_node_updates,
 };
 use super::fall_back::ApplicationVerdict;
 use super::record::{
@@ -51,11 +52,9 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
         let index = record.settings.as_ref().and_then(|settings| settings.index.clone());
         let lookup = async {
             let (index, keys) = self.host.load_index_and_keys(index).await?;
-            find_node_updates(nodes, index, &keys, &ProgressReporter::silent())
-                .await
-                .map_err(|error| format_error_chain(&error))
+            Ok::<_, HostError>(find_node_updates(nodes, index, &keys, &ProgressReporter::silent()).await?)
         };
-        let updates = match lookup.await {
+        let updates = match lookup.await.map_err(|error| format_error_chain(&*error)) {
             Ok(updates) => updates,
             // The rollback would count as resolved.
             Err(_)
@@ -103,7 +102,7 @@ impl<H: UpdateHost> UpdateDirector<'_, H> {
             return self.set_result(record, UpdateEnd::HeldBack(risk), &updates, nodes);
         }
         self.host.report_progress("making a backup");
-        match self.host.back_up().await {
+        match self.host.back_up().await.map_err(|error| format_error_chain(&*error)) {
             Ok(backup) => {
                 record.state.used_window = Some(window_start);
                 record.dismiss_failure();
@@ -228,7 +227,7 @@ impl<H: UpdateHost> UpdateMode for AutomaticMode<'_, H> {
         find_first_risk(self.host, nodes, &problems, Some(&update.earlier_problems), true).await
     }
 
-    async fn offer_bundle(&mut self, location: &str, _: &str, _: &[Node]) -> Result<String, String> {
+    async fn offer_bundle(&mut self, location: &str, _: &str, _: &[Node]) -> Result<String, HostError> {
         Ok(location.to_owned())
     }
 

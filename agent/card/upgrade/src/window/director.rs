@@ -32,6 +32,9 @@ pub(crate) const MAX_TIME_BETWEEN_NODES: SignedDuration = SignedDuration::from_h
 /// The longest time from the start of the window to the drain of the first node. A first backup can take a whole day.
 pub(crate) const MAX_TIME_TO_FIRST_NODE: SignedDuration = SignedDuration::from_hours(4);
 
+/// The failure of a backup, a client or another part of the agent. An update shows it with its causes, and does not inspect it.
+pub type HostError = Box<dyn std::error::Error + Send + Sync>;
+
 /// What an update needs from the agent that directs it. Errors are texts, because they are only shown to the owner.
 pub trait UpdateHost: Sync {
     fn node_name(&self) -> &str;
@@ -44,13 +47,13 @@ pub trait UpdateHost: Sync {
     fn load_index_and_keys(
         &self,
         setting: Option<String>,
-    ) -> impl Future<Output = Result<(String, TrustedKeys), String>> + Send;
+    ) -> impl Future<Output = Result<(String, TrustedKeys), HostError>> + Send;
     /// Creates a client with the rights of an administrator.
-    fn create_client(&self) -> impl Future<Output = Result<ApiClient, String>> + Send;
+    fn create_client(&self) -> impl Future<Output = Result<ApiClient, HostError>> + Send;
     fn list_problems(&self) -> impl Future<Output = ProblemList> + Send;
-    fn back_up(&self) -> impl Future<Output = Result<UpdateBackup, String>> + Send;
+    fn back_up(&self) -> impl Future<Output = Result<UpdateBackup, HostError>> + Send;
     /// Saves only an automatic copy on this node.
-    fn back_up_state(&self) -> impl Future<Output = Result<(), String>> + Send;
+    fn back_up_state(&self) -> impl Future<Output = Result<(), HostError>> + Send;
     fn report_progress(&self, message: &str);
 }
 
@@ -72,7 +75,7 @@ pub(crate) trait UpdateMode: Send {
         location: &str,
         node: &str,
         nodes: &[Node],
-    ) -> impl Future<Output = Result<String, String>> + Send;
+    ) -> impl Future<Output = Result<String, HostError>> + Send;
     fn save(&mut self, update: RunningUpdate) -> impl Future<Output = Result<(), UpdateWindowError>> + Send;
     fn report(&mut self, line: String) -> impl Future<Output = ()> + Send;
 }
@@ -181,8 +184,9 @@ async fn start_node(
         Ok(from) => from,
         Err(error) => {
             return Ok(Some(format!(
-                "{node}: cannot offer {}: {error}",
-                url_credentials::hide_credentials(location)
+                "{node}: cannot offer {}: {}",
+                url_credentials::hide_credentials(location),
+                sys::format_error_chain(&*error)
             )));
         }
     };

@@ -15,7 +15,7 @@ mod settings_section;
 mod tests;
 
 pub use automatic::find_node_updates;
-pub use director::{UpdateDirector, UpdateHost, list_all_problems};
+pub use director::{HostError, UpdateDirector, UpdateHost, list_all_problems};
 pub use record::{
     NodeUpdate, RunningUpdate, StoppedUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
     UpdateWindowSettings, UpdateWindowState, invalid_record_fault,

@@ -6,8 +6,9 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::pki::KUBECONFIG_COPY_HEADER;
 use anyhow::Result;
+
+use crate::pki::KUBECONFIG_COPY_HEADER;
 
 /// Writes the copy, or deletes it if the node has no kubeconfig. A file or link that a user has put there stays.
 pub(super) fn update_kubeconfig_copy(path: &Path, kubeconfig: Option<&str>) -> Result<()> {

@@ -1,11 +1,12 @@
 //! Checks the content of a node's files that have no checksum: those that an earlier version or a user has written.
 
-use crate::pki::{self, CertificateAndKey};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+
+use crate::pki::{self, CertificateAndKey};
 
 /// Checks that there is at least one CA, and that each has signed itself.
 pub fn verify_cas(cas: &str) -> Result<()> {

@@ -106,11 +106,27 @@ fn hints_for_own_location(endpoint: &Endpoint, distribution: Option<&str>) -> Op
     (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
 
+#[derive(Debug, thiserror::Error)]
+enum HintError {
+    #[error("One or more endpoints do not have a zone specified")]
+    EndpointWithoutZone,
+    #[error("Insufficient Node information: allocatable CPU or zone not specified on one or more nodes")]
+    NodeWithoutZone,
+    #[error("Nodes only ready in one zone")]
+    OneZone,
+    #[error("Insufficient number of endpoints ({endpoint_count} endpoints, {zone_count} zones)")]
+    TooFewEndpoints { endpoint_count: usize, zone_count: usize },
+    #[error(
+        "Unable to allocate minimum required endpoints to each zone without exceeding overload threshold ({endpoint_count} endpoints, {zone_count} zones)"
+    )]
+    Overload { endpoint_count: usize, zone_count: usize },
+}
+
 /// Gives each endpoint a hint for one zone. Returns the reason if that is impossible.
-fn distribute_over_zones(endpoints: &mut [&mut Endpoint], cluster: &ClusterState) -> Result<(), String> {
+fn distribute_over_zones(endpoints: &mut [&mut Endpoint], cluster: &ClusterState) -> Result<(), HintError> {
     let shares = cpu_shares(cluster)?;
     let zones: Option<Vec<String>> = endpoints.iter().map(|endpoint| endpoint.zone.clone()).collect();
-    let zones = zones.ok_or("One or more endpoints do not have a zone specified")?;
+    let zones = zones.ok_or(HintError::EndpointWithoutZone)?;
     let zones: Vec<&str> = zones.iter().map(String::as_str).collect();
     for (endpoint, zone) in zip(endpoints, assign_zones(&zones, &shares)?) {
         let for_zones = Some(vec![ForZone { name: zone.to_owned() }]);
@@ -120,16 +136,14 @@ fn distribute_over_zones(endpoints: &mut [&mut Endpoint], cluster: &ClusterState
 }
 
 /// Returns the share of each zone in the CPUs of the cluster.
-fn cpu_shares(cluster: &ClusterState) -> Result<BTreeMap<&str, f64>, String> {
+fn cpu_shares(cluster: &ClusterState) -> Result<BTreeMap<&str, f64>, HintError> {
     let mut cpus_by_zone: BTreeMap<&str, i64> = BTreeMap::new();
     for (node, cpus) in cluster.nodes.all().filter_map(|node| Some((node, node_capacity(node)?))) {
-        let zone = node_zone(node).filter(|_| cpus > 0).ok_or(
-            "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes",
-        )?;
+        let zone = node_zone(node).filter(|_| cpus > 0).ok_or(HintError::NodeWithoutZone)?;
         *cpus_by_zone.entry(zone).or_default() += cpus;
     }
     if cpus_by_zone.len() < 2 {
-        return Err("Nodes only ready in one zone".to_owned());
+        return Err(HintError::OneZone);
     }
     let total: i64 = cpus_by_zone.values().sum();
     Ok(cpus_by_zone.into_iter().map(|(zone, cpus)| (zone, cpus as f64 / total as f64)).collect())
@@ -139,11 +153,10 @@ fn cpu_shares(cluster: &ClusterState) -> Result<BTreeMap<&str, f64>, String> {
 fn assign_zones<'a>(
     endpoint_zones: &[&'a str],
     shares: &BTreeMap<&'a str, f64>,
-) -> Result<Vec<&'a str>, String> {
+) -> Result<Vec<&'a str>, HintError> {
     let (endpoint_count, zone_count) = (endpoint_zones.len(), shares.len());
-    let error = |reason: &str| Err(format!("{reason} ({endpoint_count} endpoints, {zone_count} zones)"));
     if endpoint_count < zone_count {
-        return error("Insufficient number of endpoints");
+        return Err(HintError::TooFewEndpoints { endpoint_count, zone_count });
     }
     let mut required_endpoints = 0.0;
     // How many endpoints each zone has more than it should have.
@@ -156,9 +169,7 @@ fn assign_zones<'a>(
         surplus.insert(zone, count as f64 - expected.max(minimum));
     }
     if required_endpoints > endpoint_count as f64 {
-        return error(
-            "Unable to allocate minimum required endpoints to each zone without exceeding overload threshold",
-        );
+        return Err(HintError::Overload { endpoint_count, zone_count });
     }
     let mut assigned_zones = endpoint_zones.to_vec();
     loop {

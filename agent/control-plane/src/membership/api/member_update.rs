@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use anyhow::{Context, Result};
 use axum::body::Body;
 use bytes::Bytes;
+use cluster::member_roster::MEMBER_KEY_PREFIX;
 use cluster::members::ClusterMember;
 use http::Request;
 use store::{Kv, KvWrite, Precondition, Txn};
 
 use super::InvalidRequestError;
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
-use cluster::member_roster::MEMBER_KEY_PREFIX;
 
 /// A change of a member record that the member itself requests.
 #[derive(Clone, Debug, PartialEq, Eq)]

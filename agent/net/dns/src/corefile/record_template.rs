@@ -8,6 +8,7 @@ use hickory_proto::{
 };
 use regex::{Captures, Regex};
 
+use super::directive_error::DirectiveError;
 use crate::custom_names::parse_name;
 
 /// The TTL of a record without one, as in CoreDNS.
@@ -49,10 +50,10 @@ pub(super) struct TemplateValues<'a> {
 
 impl RecordTemplate {
     /// `expressions` are those of `match`, whose groups the text may use.
-    pub(super) fn parse(text: &str, expressions: &[Regex]) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, expressions: &[Regex]) -> Result<Self, DirectiveError> {
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once("{{") {
-            let (action, after) = after.split_once("}}").ok_or("a }} is missing")?;
+            let (action, after) = after.split_once("}}").ok_or(DirectiveError::UnclosedAction)?;
             let (before, action) =
                 action.strip_prefix("- ").map_or((before, action), |a| (before.trim_end(), a));
             let (after, action) =
@@ -78,7 +79,7 @@ impl RecordTemplate {
         Ok(template)
     }
 
-    pub(super) fn render(&self, values: &TemplateValues<'_>) -> Result<Record, String> {
+    pub(super) fn render(&self, values: &TemplateValues<'_>) -> Result<Record, DirectiveError> {
         let mut text = String::new();
         for part in &self.0 {
             let groups = values.groups.as_ref();
@@ -99,7 +100,7 @@ impl RecordTemplate {
     }
 }
 
-fn parse_action(action: &str, expressions: &[Regex]) -> Result<TemplatePart, String> {
+fn parse_action(action: &str, expressions: &[Regex]) -> Result<TemplatePart, DirectiveError> {
     let words: Vec<&str> = action.split_whitespace().collect();
     let group = match words.as_slice() {
         [".Name" | ".Question.Name"] => return Ok(TemplatePart::QuestionName),
@@ -110,9 +111,7 @@ fn parse_action(action: &str, expressions: &[Regex]) -> Result<TemplatePart, Str
         [field] => field.strip_prefix(".Group."),
         _ => None,
     };
-    let group = group.ok_or_else(|| {
-        format!("{{{{ {action} }}}} is not supported, only .Name, .Zone, .Class, .Type, .Group.NAME and index .Match N")
-    })?;
+    let group = group.ok_or_else(|| DirectiveError::UnknownAction { action: action.to_string() })?;
     match group.parse() {
         Ok(0) if expressions.is_empty() => Ok(TemplatePart::QuestionName),
         Ok(index) if expressions.iter().any(|regex| index < regex.captures_len()) => {
@@ -121,14 +120,14 @@ fn parse_action(action: &str, expressions: &[Regex]) -> Result<TemplatePart, Str
         _ if expressions.iter().flat_map(Regex::capture_names).any(|name| name == Some(group)) => {
             Ok(TemplatePart::NamedGroup(group.to_owned()))
         }
-        _ => Err(format!("match has no group {group}")),
+        _ => Err(DirectiveError::NoGroupInMatch { group: group.to_string() }),
     }
 }
 
 /// Parses `NAME [TTL] [IN] TYPE DATA`. The parser for zone files is not used, because it follows `$INCLUDE`, and the
 /// text contains names that clients choose.
-fn parse_record(text: &str) -> Result<Record, String> {
-    let invalid_record = || format!("{text:?} is not a record such as \"NAME 60 IN A 192.168.1.2\"");
+fn parse_record(text: &str) -> Result<Record, DirectiveError> {
+    let invalid_record = || DirectiveError::InvalidRecord { text: text.to_string() };
     let (owner, mut rest) = text.trim().split_once(char::is_whitespace).ok_or_else(invalid_record)?;
     let owner = parse_name(owner).ok_or_else(invalid_record)?;
     let mut ttl = DEFAULT_TTL;
@@ -139,8 +138,7 @@ fn parse_record(text: &str) -> Result<Record, String> {
             ttl = parse_ttl(word).map_err(|_| invalid_record())?;
         } else if !word.eq_ignore_ascii_case("IN") {
             let kind = SUPPORTED_TYPES.into_iter().find(|kind| word.eq_ignore_ascii_case((*kind).into()));
-            let kind =
-                kind.ok_or_else(|| format!("records of the type or class {word} are not supported"))?;
+            let kind = kind.ok_or_else(|| DirectiveError::UnknownRecordType { word: word.to_string() })?;
             let data = RData::try_from_str(kind, data).map_err(|_| invalid_record())?;
             return Ok(Record::from_rdata(owner, ttl, data));
         }

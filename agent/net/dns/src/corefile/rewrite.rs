@@ -3,6 +3,7 @@
 use regex::Regex;
 use resources::schema::compile_go_regex;
 
+use super::directive_error::DirectiveError;
 use super::syntax::{Directive, LineError};
 use crate::custom_names::{CustomNameError, parse_name};
 
@@ -75,10 +76,10 @@ impl RewriteRule {
 }
 
 impl NamePattern {
-    fn parse(match_type: &str, from: &str, to: &str) -> Result<Self, String> {
+    fn parse(match_type: &str, from: &str, to: &str) -> Result<Self, DirectiveError> {
         Ok(match match_type.to_ascii_lowercase().as_str() {
             "exact" => match [from, to].into_iter().find(|name| parse_name(name).is_none()) {
-                Some(name) => return Err(CustomNameError::InvalidName(name.to_owned()).to_string()),
+                Some(name) => return Err(CustomNameError::InvalidName(name.to_owned()).into()),
                 None => Self::Exact(normalize(from)),
             },
             "prefix" => Self::Prefix(normalize(from)),
@@ -89,20 +90,20 @@ impl NamePattern {
                 let mut indexes =
                     to.split('{').skip(1).filter_map(|rest| rest.split_once('}')?.0.parse().ok());
                 if let Some(index) = indexes.find(|index: &usize| *index >= regex.captures_len()) {
-                    return Err(format!("{from} has no group {{{index}}}"));
+                    return Err(DirectiveError::NoGroup { from: from.to_string(), index: index.to_string() });
                 }
                 Self::Regex(regex)
             }
-            _ => return Err(format!("{match_type} is not exact, prefix, suffix, substring or regex")),
+            _ => return Err(DirectiveError::UnknownMatchType { match_type: match_type.to_string() }),
         })
     }
 }
 
 /// Checks the words after the replacement. `answer auto` and `answer name` need no action: responses always have the
 /// name of the question, since most resolvers discard other records.
-fn has_answer_value_rule(mut words: &[&str]) -> Result<bool, String> {
+fn has_answer_value_rule(mut words: &[&str]) -> Result<bool, DirectiveError> {
     if let Some(word) = words.first().filter(|word| **word != "answer") {
-        return Err(format!("unexpected {word} after the replacement"));
+        return Err(DirectiveError::UnexpectedWord { word: word.to_string() });
     }
     let mut has_value_rule = false;
     loop {
@@ -113,17 +114,17 @@ fn has_answer_value_rule(mut words: &[&str]) -> Result<bool, String> {
                 has_value_rule = true;
                 rest
             }
-            _ => return Err("answer needs auto, name FROM TO, or value FROM TO".to_owned()),
+            _ => return Err(DirectiveError::InvalidAnswerRule),
         };
     }
 }
 
-pub(super) fn parse_regex(text: &str) -> Result<Regex, String> {
+pub(super) fn parse_regex(text: &str) -> Result<Regex, DirectiveError> {
     // The message of the library has several lines, of which the last has the reason.
     compile_go_regex(text).map_err(|error| {
         let message = error.to_string();
         let reason = message.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("{text} is not a regular expression: {reason}")
+        DirectiveError::InvalidRegex { text: text.to_string(), reason: reason.to_string() }
     })
 }
 

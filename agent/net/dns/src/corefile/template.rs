@@ -6,6 +6,7 @@ use hickory_proto::{
 };
 use regex::{Captures, Regex};
 
+use super::directive_error::DirectiveError;
 use super::record_template::{RecordTemplate, TemplateValues};
 use super::rewrite::parse_regex;
 use super::syntax::{Directive, LineError};
@@ -75,10 +76,10 @@ impl ResponseTemplate {
         Ok(template)
     }
 
-    fn read_option(&mut self, words: &[&str]) -> Result<(), String> {
+    fn read_option(&mut self, words: &[&str]) -> Result<(), DirectiveError> {
         let (records, texts) = match words {
             [option @ ("match" | "answer" | "authority" | "additional" | "rcode")] => {
-                return Err(format!("{option} needs a value"));
+                return Err(DirectiveError::MissingValue { option: option.to_string() });
             }
             ["answer", texts @ ..] => (&mut self.answer, texts),
             ["authority", texts @ ..] => (&mut self.authority, texts),
@@ -90,13 +91,12 @@ impl ResponseTemplate {
             }
             ["rcode", code] => return parse_response_code(code).map(|code| self.code = code),
             ["fallthrough", zones @ ..] => {
-                self.fallthrough_zones =
-                    parse_zones(zones, &[Name::root()]).map_err(|error| error.to_string())?;
+                self.fallthrough_zones = parse_zones(zones, &[Name::root()])?;
                 return Ok(());
             }
             // Targets of CNAME records are always resolved.
             ["upstream", ..] => return Ok(()),
-            _ => return Err(format!("{} is not supported", words.join(" "))),
+            _ => return Err(DirectiveError::UnknownOption { option: words.join(" ") }),
         };
         for text in texts {
             records.push(RecordTemplate::parse(text, &self.expressions)?);
@@ -118,7 +118,7 @@ impl ResponseTemplate {
         let kind = if kind == RecordType::ANY { self.kind } else { kind };
         let response = self.render(&TemplateValues { name: text, kind, zone, groups });
         Some(response.unwrap_or_else(|error| {
-            tracing::debug!(%name, error, "cannot build response from template");
+            tracing::debug!(%name, %error, "cannot build response from template");
             TemplateResponse::server_failure()
         }))
     }
@@ -134,8 +134,8 @@ impl ResponseTemplate {
         self.expressions.iter().find_map(|regex| regex.captures(text))
     }
 
-    fn render(&self, values: &TemplateValues<'_>) -> Result<TemplateResponse, String> {
-        let render = |records: &[RecordTemplate]| -> Result<Vec<Record>, String> {
+    fn render(&self, values: &TemplateValues<'_>) -> Result<TemplateResponse, DirectiveError> {
+        let render = |records: &[RecordTemplate]| -> Result<Vec<Record>, DirectiveError> {
             records.iter().map(|record| record.render(values)).collect()
         };
         Ok(TemplateResponse {
@@ -147,7 +147,7 @@ impl ResponseTemplate {
     }
 }
 
-fn parse_response_code(text: &str) -> Result<ResponseCode, String> {
+fn parse_response_code(text: &str) -> Result<ResponseCode, DirectiveError> {
     Ok(match text {
         "NOERROR" => ResponseCode::NoError,
         "FORMERR" => ResponseCode::FormErr,
@@ -155,6 +155,6 @@ fn parse_response_code(text: &str) -> Result<ResponseCode, String> {
         "NXDOMAIN" => ResponseCode::NXDomain,
         "NOTIMP" => ResponseCode::NotImp,
         "REFUSED" => ResponseCode::Refused,
-        _ => return Err(format!("rcode {text} is not supported")),
+        _ => return Err(DirectiveError::UnknownResponseCode { text: text.to_string() }),
     })
 }

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use super::{MdnsPlan, TakenHosts, run_mdns_responder};
 use cluster::join::ClusterNetworks;
 use cluster::member_roster::MemberRoster;
 use cluster::pki::{CLUSTER_LOCAL_NAME, LOCAL_DOMAIN};
+use floating_address::FloatingAddresses;
 use futures::future::join_all;
 use problem_kinds::{FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, Remedy, UpdateImpact};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::{MdnsPlan, TakenHosts, run_mdns_responder};
 use crate::node::resolv_conf;
-use floating_address::FloatingAddresses;
 
 /// Limits the multicasts and lookups that the Ingresses of a cluster can cause.
 const MAX_SITE_HOSTS: usize = 200;

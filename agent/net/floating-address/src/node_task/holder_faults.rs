@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::{AddressStatus, MacAddress};
 use anyhow::Result;
 use api_client::ResourceApi;
 use api_client::node::is_node_ready;
@@ -19,6 +18,7 @@ use resources::rules::floating_addresses::AddressPool;
 use tokio::time::{sleep, timeout};
 
 use super::FloatingAddressTask;
+use crate::{AddressStatus, MacAddress};
 
 /// A trouble is reported if two checks in this interval find it. A move of an address takes less time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::{AddressKind, PlannedAddress, Suitability};
 use api_client::node::{EXCLUDE_NODE_LABEL, is_node_ready};
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
@@ -16,6 +15,8 @@ use resources::rules::floating_addresses::{FloatingAddressSettings, LoadBalancer
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+
+use crate::{AddressKind, PlannedAddress, Suitability};
 
 /// A node counts as healthy for this time after it has lost its leader or is no longer Ready. A move of an address ends
 /// all its connections, so an election or a restart of the agent must not cause one.

@@ -50,19 +50,23 @@ pub struct SharedKey {
 struct ParsedCertificate {
     resource_version: Option<String>,
     /// The error is the text for users.
-    certificate: Result<Arc<CertifiedKey>, String>,
+    certificate: Result<Arc<CertifiedKey>, Arc<CertificateError>>,
 }
 
 impl CertificateCache {
     /// Returns the certificate in a Secret, or why it cannot be used.
-    pub fn parse(&mut self, name: &NamespacedName, secret: &Secret) -> Result<Arc<CertifiedKey>, String> {
+    pub fn parse(
+        &mut self,
+        name: &NamespacedName,
+        secret: &Secret,
+    ) -> Result<Arc<CertifiedKey>, Arc<CertificateError>> {
         let resource_version = &secret.metadata.resource_version;
         if let Some(parsed) =
             self.parsed.get(name).filter(|parsed| parsed.resource_version == *resource_version)
         {
             return parsed.certificate.clone();
         }
-        let certificate = parse_certificate(secret).map_err(|error| error.to_string());
+        let certificate = parse_certificate(secret).map_err(Arc::new);
         let parsed = ParsedCertificate {
             resource_version: resource_version.clone(),
             certificate: certificate.clone(),

@@ -22,8 +22,8 @@ use crate::translate::gateway::routes::{GatewayState, RouteState};
 use crate::translate::gateway::types::{ParentRef, gateway_reference};
 use crate::translate::ingress_routes::ADOPTED_CLASS_REASON;
 use crate::translate::routing_builder::{
-    CERTIFICATE_COMMANDS, CERTIFICATES_OFF_REASON, PLACEHOLDER_ADVICE, RoutingProblem, ServedCertificate,
-    UNMATCHED_TLS_REASON,
+    CERTIFICATE_COMMANDS, CERTIFICATES_OFF_REASON, PLACEHOLDER_ADVICE, RoutingProblem, SELF_SIGNED_REASON,
+    ServedCertificate, UNMATCHED_TLS_REASON,
 };
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 
@@ -36,7 +36,7 @@ const EXPIRY_LIFETIME_DIVISOR: i64 = 10;
 const MAX_EXPIRY_WARNING_SECONDS: i64 = 21 * 24 * 3600;
 /// With these reasons of events, a site works as its owner expects. Charts bring many settings that tune other controllers.
 const HARMLESS_REASONS: [&str; 4] =
-    [ADOPTED_CLASS_REASON, "NoCertificate", "UnsupportedAnnotation", "UnsupportedParameters"];
+    [ADOPTED_CLASS_REASON, SELF_SIGNED_REASON, "UnsupportedAnnotation", "UnsupportedParameters"];
 
 /// The faults are withdrawn when this is dropped.
 pub(crate) struct SiteFaults {

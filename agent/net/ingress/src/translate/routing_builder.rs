@@ -29,6 +29,7 @@ pub(crate) use self::tls_requests::{
 };
 use crate::translate::traefik::objects::TraefikContext;
 
+pub(crate) const SELF_SIGNED_REASON: &str = "NoCertificate";
 /// With these reasons of events, a backend or a certificate is not used, although no access rule is the cause.
 const FAILURE_REASONS: [&str; 5] =
     ["InvalidBackend", "InvalidCanary", "InvalidPath", "InvalidSecret", "UnsupportedBackend"];
@@ -277,8 +278,8 @@ impl<'a> RoutingBuilder<'a> {
     ) -> Result<Arc<CertifiedKey>, SecretProblem> {
         let secret = self.secret(name)?;
         let certificate = self.certificates.parse(name, &secret);
-        let certificate =
-            certificate.map_err(|reason| SecretProblem::InvalidCertificate(name.clone(), reason))?;
+        let certificate = certificate
+            .map_err(|reason| SecretProblem::InvalidCertificate(name.clone(), reason.to_string()))?;
         let is_managed = is_managed_secret(secret.labels(), secret.annotations());
         let (owner, secret) = (owner.clone(), name.clone());
         self.served_certificates.push(ServedCertificate {

@@ -1,13 +1,11 @@
 //! Watches Traefik's objects while their definitions are installed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
+use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
-use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use kube_core::DynamicObject;
 use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
@@ -66,67 +64,20 @@ async fn watch_group(
     let (api_service, mut api_changes) = start_watch(api_service);
     while api_changes.next().await.is_some() {
         if !api_service.state().is_empty() {
-            let mut stores: Vec<KindStore> = kinds.iter().map(|_| KindStore::default()).collect();
-            let mut events = select_all(kinds.iter().enumerate().map(|(index, kind)| {
-                let events = ListWatch::new(traefik_api(&client, *kind, group)).optional().into_stream();
-                events.map(move |event| (index, event)).boxed()
+            let stores = Vec::from_iter(kinds.iter().map(|_| ObjectStore::default()));
+            let mut changes = select_all(kinds.iter().zip(&stores).map(|(&kind, store)| {
+                let convert = move |object| TraefikObject::new(kind, group, object);
+                ListWatch::new(traefik_api(&client, kind, group)).store_converted_in(store, convert).boxed()
             }));
             loop {
                 tokio::select! {
-                    Some((index, event)) = events.next() => {
-                        let is_changed = stores[index].apply(event, kinds[index], group);
-                        if is_changed && stores.iter().all(|store| store.objects.is_some()) {
-                            let objects = stores.iter().flat_map(|store| &store.objects).flat_map(BTreeMap::values);
-                            publish(objects.cloned().collect());
-                        }
-                    }
+                    Some(()) = changes.next() => if stores.iter().all(ObjectStore::is_ready) {
+                        publish(stores.iter().flat_map(ObjectStore::state).collect());
+                    },
                     change = api_changes.next() => if change.is_none() || api_service.state().is_empty() { break },
                 }
             }
         }
         publish(Vec::new());
-    }
-}
-
-/// The objects of one kind. `ObjectStore` cannot tell a refused list from a pending one.
-#[derive(Default)]
-struct KindStore {
-    objects: Option<BTreeMap<NamespacedName, Arc<TraefikObject>>>,
-    incomplete_list: BTreeMap<NamespacedName, Arc<TraefikObject>>,
-}
-
-impl KindStore {
-    /// Returns whether the objects have changed.
-    fn apply(
-        &mut self,
-        event: Result<ObjectEvent<DynamicObject>, ListWatchError>,
-        kind: TraefikKind,
-        group: &str,
-    ) -> bool {
-        match event.map(|event| event.map(|object| TraefikObject::new(kind, group, object))) {
-            Ok(ObjectEvent::Init) => {
-                self.incomplete_list.clear();
-                return false;
-            }
-            Ok(ObjectEvent::InitApply(object)) => {
-                self.incomplete_list.insert(object.name.clone(), object);
-                return false;
-            }
-            Ok(ObjectEvent::InitDone) => self.objects = Some(std::mem::take(&mut self.incomplete_list)),
-            Ok(ObjectEvent::Apply(object)) => {
-                self.objects.get_or_insert_default().insert(object.name.clone(), object);
-            }
-            Ok(ObjectEvent::Delete(object)) => {
-                self.objects.get_or_insert_default().remove(&object.name);
-            }
-            // The kind is not installed.
-            Err(ListWatchError::InitialListFailed(error))
-                if self.objects.is_none() && error.status_code() == Some(404) =>
-            {
-                self.objects = Some(BTreeMap::new());
-            }
-            Err(_) => return false,
-        }
-        true
     }
 }

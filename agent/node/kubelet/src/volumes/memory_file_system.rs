@@ -48,9 +48,21 @@ impl MemoryFileSystem {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum MediumError {
+    #[error("medium HugePages: the pod requests no huge pages")]
+    NoHugePages,
+    #[error("medium HugePages: the pod requests several page sizes, use HugePages-SIZE")]
+    SeveralSizes,
+    #[error("unknown storage medium {medium:?}")]
+    Unknown { medium: String },
+    #[error("medium {medium}: {size:?} is not a page size")]
+    InvalidSize { medium: String, size: String },
+}
+
 /// Returns the page size in bytes for the medium `HugePages-SIZE`, or for `HugePages` if the pod requests pages of one
 /// size.
-fn huge_page_size(medium: &str, spec: &PodSpec) -> Result<i64, String> {
+fn huge_page_size(medium: &str, spec: &PodSpec) -> Result<i64, MediumError> {
     let requested_sizes = || {
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let resources = containers.filter_map(|container| container.resources.as_ref());
@@ -65,18 +77,16 @@ fn huge_page_size(medium: &str, spec: &PodSpec) -> Result<i64, String> {
     let size = match medium.strip_prefix(HUGE_PAGES_MEDIUM) {
         Some("") => match requested_sizes()[..] {
             [size] => size,
-            [] => return Err("medium HugePages: the pod requests no huge pages".to_owned()),
+            [] => return Err(MediumError::NoHugePages),
             _ => {
-                return Err(
-                    "medium HugePages: the pod requests several page sizes, use HugePages-SIZE".to_owned()
-                );
+                return Err(MediumError::SeveralSizes);
             }
         },
         Some(suffix) if suffix.starts_with('-') => &suffix[1..],
-        _ => return Err(format!("unknown storage medium {medium:?}")),
+        _ => return Err(MediumError::Unknown { medium: medium.to_string() }),
     };
     let bytes = quantity_integer_value(&Quantity(size.to_owned())).filter(|bytes| *bytes > 0);
-    bytes.ok_or_else(|| format!("medium {medium}: {size:?} is not a page size"))
+    bytes.ok_or_else(|| MediumError::InvalidSize { medium: medium.to_string(), size: size.to_string() })
 }
 
 #[cfg(test)]

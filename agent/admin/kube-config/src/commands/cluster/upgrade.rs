@@ -201,7 +201,7 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path, confirmation: Confir
 }
 
 async fn print_status(socket: &Path, json: bool) -> Result<()> {
-    let client = async { connect_as_administrator(socket).await.map_err(|error| format!("{error:#}")) };
+    let client = async { connect_as_administrator(socket).await.map_err(Into::into) };
     let cluster_upgrade = ClusterUpgradeStatus::read(Path::new("/"), client).await;
     // A master without a card has no slots, but can upgrade the cards of its cluster.
     let slots = if cluster_upgrade.is_some() && !upgrade::runs_from_card() {

@@ -41,25 +41,36 @@ pub fn validate_success_policy(spec: &Value, field: &str, causes: &mut StatusCau
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum IndexListError {
+    #[error(
+        "the fragment {part:?} violates the requirement that an index interval can have at most two parts \
+                 separated by '-'"
+    )]
+    TooManyParts { part: String },
+    #[error("cannot convert string to integer for index: {end:?}")]
+    NoNumber { end: String },
+    #[error("too large index: {end:?}")]
+    TooLarge { end: String },
+    #[error("non-increasing order, previous: {previous_index}, current: {index}")]
+    WrongOrder { previous_index: i64, index: i64 },
+}
+
 /// Counts the indexes in a list such as `1,3-5`.
-fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+fn count_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
     let (mut total, mut previous_index) = (0, -1);
     for part in text.split(',').filter(|_| !text.is_empty()) {
         if part.matches('-').count() > 1 {
-            return Err(format!(
-                "the fragment {part:?} violates the requirement that an index interval can have at most two parts \
-                 separated by '-'"
-            ));
+            return Err(IndexListError::TooManyParts { part: part.to_string() });
         }
         let mut range_start = None;
         for end in part.split('-') {
-            let index: i64 =
-                end.parse().map_err(|_| format!("cannot convert string to integer for index: {end:?}"))?;
+            let index: i64 = end.parse().map_err(|_| IndexListError::NoNumber { end: end.to_string() })?;
             if index >= completions {
-                return Err(format!("too large index: {end:?}"));
+                return Err(IndexListError::TooLarge { end: end.to_string() });
             }
             if index <= previous_index {
-                return Err(format!("non-increasing order, previous: {previous_index}, current: {index}"));
+                return Err(IndexListError::WrongOrder { previous_index, index });
             }
             previous_index = index;
             total += range_start.map_or(1, |first| index - first);

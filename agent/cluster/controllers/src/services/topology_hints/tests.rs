@@ -10,7 +10,7 @@ fn endpoints_are_assigned_in_proportion_to_cpus() {
     let assign = |endpoint_zones: &str, shares: &[(&'static str, f64)]| {
         let zones: Vec<&str> = endpoint_zones.split(' ').collect();
         let shares: BTreeMap<&str, f64> = shares.iter().copied().collect();
-        assign_zones(&zones, &shares).map(|zones| zones.join(" "))
+        assign_zones(&zones, &shares).map(|zones| zones.join(" ")).map_err(|error| error.to_string())
     };
     let halves = [("a", 0.5), ("b", 0.5)];
     assert_eq!(assign("a b", &halves).unwrap(), "a b");

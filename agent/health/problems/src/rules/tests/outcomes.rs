@@ -1,10 +1,10 @@
 //! Tests of the rules that find a failure without knowing its cause.
 
 use problem_kinds::ProblemSeverity;
+use volume_rules::{CopyState, StrandedClaim, plan_recovery};
 
 use super::*;
 use crate::rows::{CronJobRow, EndpointSliceRow, JobRow, StatefulSetRow};
-use volume_rules::{CopyState, StrandedClaim, plan_recovery};
 
 const APP_FAILS: [&str; 1] = ["Deployment/default/app/PodsFail"];
 const NO_PROBLEMS: [&str; 0] = [];

@@ -120,16 +120,16 @@ pub(super) fn apply_filters(
     filters: &[GatewayRouteFilter],
     path: &PathMatcher,
     policy: &mut RoutePolicy,
-) -> Result<Option<RedirectTarget>, String> {
+) -> Result<Option<RedirectTarget>, FilterError> {
     let mut redirect = None;
     let changes_url =
         |filter: &&GatewayRouteFilter| ["RequestRedirect", "URLRewrite"].contains(&&*filter.filter_type);
     if filters.iter().filter(changes_url).count() > 1 {
-        return Err("second redirect or rewrite".to_owned());
+        return Err(FilterError::SecondRedirect);
     }
     for filter in filters {
         if let Some(field) = unused_field(filter) {
-            return Err(format!("field {field}"));
+            return Err(FilterError::Field { field: field.to_string() });
         }
         match filter.filter_type.as_str() {
             "RequestHeaderModifier" => {
@@ -149,17 +149,17 @@ pub(super) fn apply_filters(
                         .path
                         .map(|modifier| translate_path_modifier(modifier, path))
                         .transpose()?,
-                    status: status.map_err(|_| "statusCode".to_owned())?,
+                    status: status.map_err(|_| FilterError::StatusCode)?,
                 });
             }
             "URLRewrite" => {
                 let settings = filter.url_rewrite.clone().unwrap_or_default();
                 let host = settings.hostname.map(|host| HeaderValue::from_str(&host)).transpose();
-                policy.upstream_host = host.map_err(|_| "hostname".to_owned())?;
+                policy.upstream_host = host.map_err(|_| FilterError::Hostname)?;
                 policy.rewrite =
                     settings.path.map(|modifier| translate_path_modifier(modifier, path)).transpose()?;
             }
-            other => return Err(format!("type {other}")),
+            other => return Err(FilterError::Type { other: other.to_string() }),
         }
     }
     Ok(redirect)
@@ -177,7 +177,27 @@ fn unused_field(filter: &GatewayRouteFilter) -> Option<&str> {
     filter.unsupported.first().or(set_fields.find(|name| !name.eq_ignore_ascii_case(&filter.filter_type)))
 }
 
-fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> Result<PathRewrite, String> {
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilterError {
+    #[error("second redirect or rewrite")]
+    SecondRedirect,
+    #[error("field {field}")]
+    Field { field: String },
+    #[error("statusCode")]
+    StatusCode,
+    #[error("type {other}")]
+    Type { other: String },
+    #[error("path of the type {modifier_type}")]
+    PathType { modifier_type: String },
+    #[error("value of {name:?}")]
+    HeaderValue { name: String },
+    #[error("hostname")]
+    Hostname,
+    #[error("header {0:?}")]
+    HeaderName(String),
+}
+
+fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> Result<PathRewrite, FilterError> {
     match (modifier.modifier_type.as_str(), modifier.replace_full_path, modifier.replace_prefix_match, path) {
         ("ReplaceFullPath", Some(replacement), None, _) => Ok(PathRewrite::ReplaceFullPath(replacement)),
         (
@@ -186,24 +206,28 @@ fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> Result
             Some(replacement),
             PathMatcher::Prefix(prefix) | PathMatcher::Exact(prefix),
         ) => Ok(PathRewrite::ReplacePrefix { prefix: prefix.clone(), replacement }),
-        (modifier_type, ..) => Err(format!("path of the type {modifier_type}")),
+        (modifier_type, ..) => Err(FilterError::PathType { modifier_type: modifier_type.to_string() }),
     }
 }
 
-fn add_header_changes(modifier: Option<&HeaderModifier>, changes: &mut HeaderChanges) -> Result<(), String> {
+fn add_header_changes(
+    modifier: Option<&HeaderModifier>,
+    changes: &mut HeaderChanges,
+) -> Result<(), FilterError> {
     let Some(modifier) = modifier else { return Ok(()) };
-    let parse_name = |name: &String| name.parse::<HeaderName>().map_err(|_| format!("header {name:?}"));
+    let parse_name =
+        |name: &String| name.parse::<HeaderName>().map_err(|_| FilterError::HeaderName(name.clone()));
     let parse_fields = |fields: &[HeaderField]| {
-        let parse = |field: &HeaderField| -> Result<_, String> {
-            let value =
-                HeaderValue::from_str(&field.value).map_err(|_| format!("value of {:?}", field.name))?;
+        let parse = |field: &HeaderField| -> Result<_, FilterError> {
+            let value = HeaderValue::from_str(&field.value)
+                .map_err(|_| FilterError::HeaderValue { name: field.name.clone() })?;
             Ok((parse_name(&field.name)?, value))
         };
-        fields.iter().map(parse).collect::<Result<Vec<_>, String>>()
+        fields.iter().map(parse).collect::<Result<Vec<_>, FilterError>>()
     };
     changes.set.extend(parse_fields(&modifier.set)?);
     changes.add.extend(parse_fields(&modifier.add)?);
-    changes.remove.extend(modifier.remove.iter().map(parse_name).collect::<Result<Vec<_>, String>>()?);
+    changes.remove.extend(modifier.remove.iter().map(parse_name).collect::<Result<Vec<_>, FilterError>>()?);
     Ok(())
 }
 

@@ -188,6 +188,16 @@ fn attach_route(
     if is_attached { Ok(()) } else { Err(rejection) }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error("the field {field} is not supported")]
+    UnsupportedField { field: String },
+    #[error("a match has an invalid or unsupported {0}")]
+    Match(String),
+    #[error("a filter has an invalid or unsupported {0}")]
+    Filter(super::filters::FilterError),
+}
+
 /// Translates the rules of a route. The requests of a rule that is not supported get an error.
 fn translate_rules(builder: &RoutingBuilder<'_>, source: RouteSource<'_>) -> (Vec<Route>, RuleProblems) {
     let RouteSource { kind, route, .. } = source;
@@ -201,13 +211,15 @@ fn translate_rules(builder: &RoutingBuilder<'_>, source: RouteSource<'_>) -> (Ve
             let mut match_problem = None;
             let matcher = translate_match(kind, route_match, &mut match_problem);
             let result = match match_problem {
-                Some(problem) => Err(format!("a match has an invalid or unsupported {problem}")),
+                Some(problem) => Err(RuleError::Match(problem)),
                 None => translate_rule(builder, source, rule, &matcher, &mut problems),
             };
             // An unsupported filter may be the one that asks for a password.
             let protection = result.is_err().then(|| ProtectedPath::new(&matcher.path));
-            let (policy, action) = result.unwrap_or_else(|message| {
-                problems.unsupported_value.get_or_insert(ConditionReason::new("UnsupportedValue", message));
+            let (policy, action) = result.unwrap_or_else(|error| {
+                problems
+                    .unsupported_value
+                    .get_or_insert(ConditionReason::new("UnsupportedValue", error.to_string()));
                 let status = failure_status(kind);
                 (RoutePolicy::default(), RouteAction::Fail(status, "A rule of this site is not supported."))
             });
@@ -256,9 +268,9 @@ fn translate_rule(
     rule: &GatewayRouteRule,
     matcher: &RequestMatcher,
     problems: &mut RuleProblems,
-) -> Result<(RoutePolicy, RouteAction), String> {
+) -> Result<(RoutePolicy, RouteAction), RuleError> {
     if let Some(field) = source.route.spec.unsupported.first().or(rule.unsupported.first()) {
-        return Err(format!("the field {field} is not supported"));
+        return Err(RuleError::UnsupportedField { field: field.to_string() });
     }
     if rule.filters.iter().any(|filter| filter.filter_type == "ExtensionRef") {
         let reason = ConditionReason::new("InvalidKind", "filters cannot refer to other objects");
@@ -266,8 +278,7 @@ fn translate_rule(
     }
     let mut policy =
         RoutePolicy { timeouts: translate_timeouts(rule.timeouts.as_ref()), ..RoutePolicy::default() };
-    let redirect = apply_filters(&rule.filters, &matcher.path, &mut policy)
-        .map_err(|error| format!("a filter has an invalid or unsupported {error}"))?;
+    let redirect = apply_filters(&rule.filters, &matcher.path, &mut policy).map_err(RuleError::Filter)?;
     if let Some(redirect) = redirect {
         return Ok((policy, RouteAction::Redirect(redirect)));
     }

@@ -72,10 +72,11 @@ pub(crate) fn translate_middlewares(
     let resolved = resolve_middlewares(references, namespace, &middlewares.collect::<Vec<_>>());
     let exceeds_limit = matches!(resolved.last(), Some(Err(MiddlewareReferenceError::TooMany(_))));
     let mut translation = MiddlewareTranslation { builder, ingress: owner, policy };
-    let results = resolved
-        .into_iter()
-        .map(|found| translation.add_middleware(found.map_err(|error| error.to_string())?));
-    let mut errors: Vec<String> = results.filter_map(Result::err).collect();
+    let failures = resolved.into_iter().filter_map(|found| match found {
+        Ok(middleware) => translation.add_middleware(middleware).err().map(|error| error.to_string()),
+        Err(error) => Some(error.to_string()),
+    });
+    let mut errors: Vec<String> = failures.collect();
     errors.dedup();
     MiddlewareErrors { errors, exceeds_limit }
 }
@@ -111,6 +112,10 @@ pub(super) fn add_middlewares(
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the Middleware {0} {1}")]
+struct NamedMiddlewareError(NamespacedName, MiddlewareError);
+
 struct MiddlewareTranslation<'a, 'b> {
     builder: &'a mut RoutingBuilder<'b>,
     ingress: &'a ObjectReference,
@@ -118,11 +123,11 @@ struct MiddlewareTranslation<'a, 'b> {
 }
 
 impl MiddlewareTranslation<'_, '_> {
-    fn add_middleware(&mut self, middleware: TraefikMiddleware<'_>) -> Result<(), String> {
+    fn add_middleware(&mut self, middleware: TraefikMiddleware<'_>) -> Result<(), NamedMiddlewareError> {
         let name = NamespacedName::new(middleware.namespace, middleware.name);
         let kind = middleware.kind().ok_or(MiddlewareError::NotOneKind);
         let result = kind.and_then(|(kind, settings)| self.add_kind(&name, kind, settings));
-        result.map_err(|error| format!("the Middleware {name} {error}"))
+        result.map_err(|error| NamedMiddlewareError(name, error))
     }
 
     fn add_kind(

@@ -33,46 +33,58 @@ pub(crate) fn add_site_settings(builder: &mut RoutingBuilder<'_>, classes: &[Arc
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ClassSettingError {
+    #[error("is {value:?}, but has to be \"true\" or \"false\": requests are redirected")]
+    NoBooleanForRedirect { value: String },
+    #[error("is {value:?}, but has to be \"true\" or \"false\"")]
+    NoBoolean { value: String },
+    #[error(
+        "has {invalid:?}, which is not trusted: list addresses or networks such as 10.1.0.0/16, separated by commas"
+    )]
+    InvalidProxy { invalid: String },
+    #[error("is {value:?}, but has to be \"traefik\"")]
+    UnknownClass { value: String },
+    #[error(
+        "is unknown and has no effect: the settings are {REDIRECT_ANNOTATION}, {DEFAULT_MIDDLEWARES_ANNOTATION}, \
+         {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_INGRESSES_ANNOTATION}, {CROSS_NAMESPACE_ANNOTATION} and \
+         {DEFAULT_CERTIFICATE_ANNOTATION}"
+    )]
+    Unknown,
+}
+
 fn read_setting(
     builder: &mut RoutingBuilder<'_>,
     class: &ObjectReference,
     key: &str,
     value: &str,
-) -> Result<(), String> {
+) -> Result<(), ClassSettingError> {
     let settings = &mut builder.site_settings;
     match (key, value) {
         (DEFAULT_CERTIFICATE_ANNOTATION, _) | (_, "") | (REDIRECT_ANNOTATION, "false") => {}
         (CROSS_NAMESPACE_ANNOTATION, "true" | "false") => {}
         (CROSS_NAMESPACE_ANNOTATION, _) => {
-            return Err(format!("is {value:?}, but has to be \"true\" or \"false\""));
+            return Err(ClassSettingError::NoBoolean { value: value.to_string() });
         }
         (REDIRECT_ANNOTATION, _) => {
             settings.redirects_to_https = true;
             if value != "true" {
-                return Err(format!(
-                    "is {value:?}, but has to be \"true\" or \"false\": requests are redirected"
-                ));
+                return Err(ClassSettingError::NoBooleanForRedirect { value: value.to_string() });
             }
         }
         (DEFAULT_MIDDLEWARES_ANNOTATION, _) => add_default_middlewares(builder, class, value),
         (TRUSTED_PROXIES_ANNOTATION, _) => {
             settings.trusted_proxies.extend(parse_list(value).filter_map(parse_network));
             if let Some(invalid) = parse_list(value).find(|text| parse_network(text).is_none()) {
-                return Err(format!(
-                    "has {invalid:?}, which is not trusted: list addresses or networks such as 10.1.0.0/16, separated by commas"
-                ));
+                return Err(ClassSettingError::InvalidProxy { invalid: invalid.to_string() });
             }
         }
         (CLASSLESS_INGRESSES_ANNOTATION, "traefik") => settings.default_class = Some(AdoptedClass::Traefik),
         (CLASSLESS_INGRESSES_ANNOTATION, _) => {
-            return Err(format!("is {value:?}, but has to be \"traefik\""));
+            return Err(ClassSettingError::UnknownClass { value: value.to_string() });
         }
         _ if key.starts_with("bramble.io/") => {
-            return Err(format!(
-                "is unknown and has no effect: the settings are {REDIRECT_ANNOTATION}, {DEFAULT_MIDDLEWARES_ANNOTATION}, \
-                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_INGRESSES_ANNOTATION}, {CROSS_NAMESPACE_ANNOTATION} and \
-                 {DEFAULT_CERTIFICATE_ANNOTATION}"
-            ));
+            return Err(ClassSettingError::Unknown);
         }
         _ => {}
     }

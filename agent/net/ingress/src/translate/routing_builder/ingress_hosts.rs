@@ -298,7 +298,7 @@ impl RoutingBuilder<'_> {
                  own, set secretName, or name a Secret as NAMESPACE/NAME in the annotation \
                  {DEFAULT_CERTIFICATE_ANNOTATION} of the IngressClass bramble"
             );
-            self.report_problem(&ingress, "NoCertificate", message);
+            self.report_problem(&ingress, super::SELF_SIGNED_REASON, message);
         }
     }
 }

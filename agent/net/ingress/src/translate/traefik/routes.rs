@@ -114,7 +114,7 @@ pub(crate) fn refuse_requests_protected_by_traefik(
         let tls_option = object.spec()["tls"]["options"]["name"].as_str();
         let translation = IngressRouteTranslation {
             object,
-            entry_points: Err(reason.clone()),
+            entry_points: Err(UnservedRouteError::LeftToTraefik(reason.clone())),
             tls_option: tls_option.map(|name| NamespacedName::new(&object.name.namespace, name)),
             error: None,
             is_left_to_traefik: true,
@@ -173,10 +173,7 @@ fn add_ingress_route(
         return builder.report_refusal(&object.reference, INVALID_ROUTE_REASON, message.to_owned());
     }
     let entry_points = match object.unserved_class(classes) {
-        Some(class) => Err(format!(
-            "Bramble does not serve the class {class}: remove it, or create an IngressClass with that name and the \
-             controller bramble.io/ingress"
-        )),
+        Some(class) => Err(UnservedRouteError::OtherClass { class: class.to_string() }),
         None => select_entry_points(builder, object, &spec),
     };
     let mut tls_option = None;
@@ -204,12 +201,24 @@ fn add_ingress_route(
     }
 }
 
-/// Returns why the IngressRoute is not served if it has no usable entry point.
+#[derive(Debug, thiserror::Error)]
+enum UnservedRouteError {
+    #[error(
+        "Bramble does not serve the class {class}: remove it, or create an IngressClass with that name and the \
+             controller bramble.io/ingress"
+    )]
+    OtherClass { class: String },
+    #[error("it needs the entry point websecure, or the entry point web and no field tls")]
+    NoEntryPoint,
+    #[error("{0}")]
+    LeftToTraefik(String),
+}
+
 fn select_entry_points(
     builder: &mut RoutingBuilder<'_>,
     object: &TraefikObject,
     spec: &IngressRouteSpec,
-) -> Result<EntryPoints, String> {
+) -> Result<EntryPoints, UnservedRouteError> {
     let serves_all = spec.entry_points.is_empty();
     let (mut selected, mut others) = (EntryPoints { http: serves_all, https: serves_all }, Vec::new());
     for name in &spec.entry_points {
@@ -222,7 +231,7 @@ fn select_entry_points(
     selected.http &= spec.tls.is_none();
     if !selected.http && !selected.https {
         // Other entry points can be ports that only some clients reach, so their routes are not served on the usual ports.
-        return Err("it needs the entry point websecure, or the entry point web and no field tls".to_owned());
+        return Err(UnservedRouteError::NoEntryPoint);
     }
     if !others.is_empty() {
         let message =
@@ -234,8 +243,7 @@ fn select_entry_points(
 
 struct IngressRouteTranslation<'a> {
     object: &'a TraefikObject,
-    /// The error says why the routes are not for the nodes.
-    entry_points: Result<EntryPoints, String>,
+    entry_points: Result<EntryPoints, UnservedRouteError>,
     tls_option: Option<NamespacedName>,
     /// A mistake that affects all routes.
     error: Option<TraefikError>,
@@ -265,12 +273,12 @@ impl IngressRouteTranslation<'_> {
         // Traefik may accept a rule with an unsupported matcher, and its service may be one that turns clients away.
         let keeps_requests = may_restrict
             || (self.entry_points.is_ok() && (rule.problem.is_none() || (has_hosts && !rule.is_malformed)));
-        let action = match self.entry_points.as_ref().err().or(rule.problem.as_ref()) {
-            Some(problem) => Err(TraefikError::Unusable(problem.clone())),
-            None => {
-                spec.and_then(|spec| translate_services(builder, self.object, &spec.services, &mut policy))
-            }
-        };
+        let action =
+            match self.entry_points.as_ref().err().map(ToString::to_string).or(rule.problem.clone()) {
+                Some(problem) => Err(TraefikError::Unusable(problem)),
+                None => spec
+                    .and_then(|spec| translate_services(builder, self.object, &spec.services, &mut policy)),
+            };
         if let Err(error) = &action {
             let consequence = if keeps_requests {
                 "all requests that it may match get an error"
