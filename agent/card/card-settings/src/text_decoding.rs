@@ -115,15 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn utf16_is_decoded_with_and_without_byte_order_mark() {
+    fn utf16_needs_its_byte_order_mark() {
         let text = "hostname = \"node1\"\r\n[wifi]\r\nssid = \"Käffchen\"\r\n";
-        for mark in [true, false] {
-            for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-                let bytes = encode_utf16_file(text, mark, to_bytes);
-                let decoded = decode_settings_file(bytes.clone()).unwrap();
-                assert_eq!(decoded.trim_end(), text.trim_end());
-                assert!(decoded.len() >= bytes.len(), "the text has to cover the whole old file");
-            }
+        for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            assert_eq!(
+                decode_settings_file(encode_utf16_file(text, false, to_bytes)),
+                Err(TextDecodeError { line: 1 })
+            );
+            let bytes = encode_utf16_file(text, true, to_bytes);
+            let decoded = decode_settings_file(bytes.clone()).unwrap();
+            assert_eq!(decoded.trim_end(), text.trim_end());
+            assert!(decoded.len() >= bytes.len(), "the text has to cover the whole old file");
         }
     }
 

@@ -78,8 +78,7 @@ mod tests {
         let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
         let wait = Arg::new("wait").long("wait").value_name("SECONDS");
         let shell = Arg::new("shell").value_parser(clap::value_parser!(Shell));
-        let archives =
-            Arg::new("archives").action(ArgAction::Append).value_parser(clap::value_parser!(PathBuf));
+        let archives = Arg::new("archives").num_args(1..).value_parser(clap::value_parser!(PathBuf));
         Command::new("kube-config")
             .arg(flag("json").global(true).help("Print JSON"))
             .subcommand(
