@@ -69,6 +69,23 @@ async fn older_leader_causes_a_new_list() {
     assert_eq!(*component.lists.borrow(), 2);
 }
 
+/// An empty store of NetworkPolicies would allow all traffic.
+#[tokio::test(start_paused = true)]
+async fn refused_list_does_not_mean_that_there_are_no_objects() {
+    let api = FakeApiServer::new();
+    for (code, is_kind_missing) in [(403, false), (404, true), (503, false)] {
+        api.set_fault("configmaps", Some(RequestFault::Status(code)));
+        let watch = || ListWatch::<ConfigMap>::new(ResourceApi::all(api.client()));
+        let (required, optional) = (ObjectStore::default(), ObjectStore::default());
+        let changes = futures::stream::select(
+            watch().store_in(&required),
+            watch().store_converted_in(&optional, Arc::new),
+        );
+        timeout(Duration::from_secs(30), changes.count()).await.unwrap_err();
+        assert_eq!((required.is_ready(), optional.is_ready()), (false, is_kind_missing), "{code}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_an_optional_kind_may_be_refused() {
     let api = FakeApiServer::new();
