@@ -71,11 +71,16 @@ impl LeaderTasks {
 
     /// Returns if one of the tasks ends, because a cluster with only some of them misbehaves.
     async fn lead(&self, mut serves_api: watch::Receiver<bool>) {
-        if serves_api.wait_for(|serves_api| *serves_api).await.is_err() {
-            return std::future::pending().await;
+        // At the start of a term, the value can still be that of the previous term.
+        while serves_api.wait_for(|serves_api| *serves_api).await.is_ok() {
+            let term = LeaderTerm { end: CancellationToken::new(), sites: &self.sites };
+            let mut tasks = self.spawn_tasks(&term.end);
+            tokio::select! {
+                _ = tasks.join_next() => return,
+                true = async { serves_api.wait_for(|serves_api| !*serves_api).await.is_ok() } => {}
+            }
         }
-        let term = LeaderTerm { end: CancellationToken::new(), sites: &self.sites };
-        self.spawn_tasks(&term.end).join_next().await;
+        std::future::pending().await
     }
 
     fn spawn_tasks(&self, term_end: &CancellationToken) -> JoinSet<()> {

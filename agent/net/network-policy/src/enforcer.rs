@@ -397,7 +397,6 @@ fn keep_addresses(node: &mut Node) {
         node.status.take().map(|status| NodeStatus { addresses: status.addresses, ..NodeStatus::default() });
 }
 
-/// The policies of the cluster by namespace and name.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// A file is not text. The line is counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: invalid UTF-8 character; save the file as UTF-8")]
+#[error("line {line}: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8")]
 pub struct TextDecodeError {
     pub line: usize,
 }
@@ -21,17 +21,21 @@ pub struct TextDecodeError {
 /// If the file cannot be read. An error of the kind `InvalidData` contains a [`TextDecodeError`].
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
-    Ok(normalize_line_ends(decode_text(&bytes)?.trim_start_matches(BYTE_ORDER_MARK)))
+    Ok(normalize_line_ends(&decode_text(&bytes)?))
 }
 
 /// Reads certificates or keys in PEM. The text around them, such as names of issuers, can have any encoding.
 ///
 /// # Errors
-/// If the file cannot be read.
+/// If the file cannot be read, or is UTF-32 or UTF-16 without a byte order mark.
 pub fn read_pem_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
+    let (text, ..) = UTF_8.decode(&bytes);
+    if let Some(index) = text.lines().position(|line| line.contains('\0')) {
+        return Err(TextDecodeError { line: index + 1 }.into());
+    }
     // Each of the files that were joined to a bundle can have a byte order mark.
-    Ok(normalize_line_ends(&UTF_8.decode(&bytes).0).replace(BYTE_ORDER_MARK, ""))
+    Ok(normalize_line_ends(&text).replace(BYTE_ORDER_MARK, ""))
 }
 
 /// Decodes a text and removes its byte order mark. Line ends stay as they are.
@@ -52,6 +56,10 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     };
     match text.lines().position(is_invalid) {
         Some(index) => Err(TextDecodeError { line: index + 1 }),
+        // An editor can add its mark to that of another editor.
+        None if text.starts_with(BYTE_ORDER_MARK) => {
+            Ok(text.trim_start_matches(BYTE_ORDER_MARK).to_owned().into())
+        }
         None => Ok(text),
     }
 }
@@ -95,11 +103,26 @@ mod tests {
     #[test]
     fn other_encodings_are_refused_with_a_remedy() {
         for (bytes, expected) in [
-            (&b"a\r\nb = \"\xe4\""[..], "line 2: invalid UTF-8 character; save the file as UTF-8"),
-            (b"\xff\xfea", "line 1: invalid UTF-8 character; save the file as UTF-8"),
-            (b"\xff\xfe\x00\xd8a\x00", "line 1: invalid UTF-8 character; save the file as UTF-8"),
-            (b"\xff\xfe\x00\x00a\x00\x00\x00", "line 1: invalid UTF-8 character; save the file as UTF-8"),
-            (b"a\0b\0", "line 1: invalid UTF-8 character; save the file as UTF-8"),
+            (
+                &b"a\r\nb = \"\xe4\""[..],
+                "line 2: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8",
+            ),
+            (
+                b"\xff\xfea",
+                "line 1: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8",
+            ),
+            (
+                b"\xff\xfe\x00\xd8a\x00",
+                "line 1: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8",
+            ),
+            (
+                b"\xff\xfe\x00\x00a\x00\x00\x00",
+                "line 1: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8",
+            ),
+            (
+                b"a\0b\0",
+                "line 1: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8",
+            ),
         ] {
             assert_eq!(read_with(read_text, bytes).unwrap_err(), expected);
         }
@@ -108,6 +131,7 @@ mod tests {
     #[test]
     fn comments_and_text_around_pem_can_have_a_legacy_encoding() {
         assert_eq!(decode_text(b"  # K\xe4se\na: 1").unwrap(), "  # K\u{fffd}se\na: 1");
+        assert!(read_with(read_pem_text, b"-\0-\0").unwrap_err().ends_with("save the file as UTF-8"));
         let bundle = b"Issuer: K\xe4se\r\n\xef\xbb\xbf-----BEGIN";
         assert_eq!(read_with(read_pem_text, bundle).unwrap(), "Issuer: K\u{fffd}se\n-----BEGIN");
     }

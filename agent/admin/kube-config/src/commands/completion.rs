@@ -39,16 +39,21 @@ impl Shell {
 
 /// Returns what can replace the last word, each with a description after a tab.
 pub(crate) fn suggest(program: Command, words: &[String]) -> Vec<String> {
-    // bash splits `--wait=60` into three words.
-    let words = Vec::from_iter(
-        ["kube-config"].into_iter().chain(words.iter().map(String::as_str)).filter(|word| *word != "="),
-    );
+    // bash splits `--wait=60` into three words, and `--wait=` into two.
+    let mut words = Vec::from_iter(["kube-config"].into_iter().chain(words.iter().map(String::as_str)));
+    if words.ends_with(&["="]) {
+        words.push("");
+    }
+    words.retain(|word| *word != "=");
     let (index, arguments) = (words.len() - 1, words.iter().map(OsString::from).collect());
     let candidates = complete(&mut leave_files_to_shell(program), arguments, index, None).unwrap_or_default();
     let suggestions = candidates.iter().filter_map(|candidate| {
         let word = candidate.get_value().to_str()?;
-        let is_unwanted =
-            word.starts_with('-') && (!words[index].starts_with('-') || words[..index].contains(&word));
+        let is_flag = words[index].starts_with('-');
+        let is_unwanted = match word.starts_with('-') {
+            true => !is_flag || words[..index].contains(&word) || word.ends_with(FILES),
+            false => is_flag,
+        };
         let description = candidate.get_help().map(|help| format!("\t{help}")).unwrap_or_default();
         (!is_unwanted && !candidate.is_hide_set()).then(|| format!("{word}{description}"))
     });
@@ -79,6 +84,7 @@ mod tests {
         let wait = Arg::new("wait").long("wait").value_name("SECONDS");
         let shell = Arg::new("shell").value_parser(clap::value_parser!(Shell));
         let archives = Arg::new("archives").num_args(1..).value_parser(clap::value_parser!(PathBuf));
+        let index = Arg::new("index").long("index").value_parser(clap::value_parser!(PathBuf));
         Command::new("kube-config")
             .arg(flag("json").global(true).help("Print JSON"))
             .subcommand(
@@ -86,7 +92,7 @@ mod tests {
             )
             .subcommand(Command::new("enable-worker"))
             .subcommand(Command::new("secret").hide(true))
-            .subcommand(Command::new("load").visible_alias("import").arg(archives))
+            .subcommand(Command::new("load").visible_alias("import").arg(archives).arg(index))
             .subcommand(Command::new("completion").arg(shell))
     }
 
@@ -104,6 +110,9 @@ mod tests {
         assert_eq!(complete_line("--json enable-worker --j"), [""; 0], "it is given already");
         assert_eq!(complete_line("completion "), ["bash", "zsh", "fish"]);
         assert_eq!(complete_line("load a.tar "), [FILES]);
+        assert_eq!(complete_line("load --j"), ["--json\tPrint JSON"]);
+        assert_eq!(complete_line("load --index ="), [FILES]);
+        assert_eq!(complete_line("load --index="), [""; 0]);
         // What follows is the value of the flag.
         assert_eq!(complete_line("enable-master --wait "), [""; 0]);
         assert_eq!(complete_line("enable-master --wait = 60 --f"), ["--force"]);

@@ -35,7 +35,7 @@ pub(crate) const MAX_TIME_TO_FIRST_NODE: SignedDuration = SignedDuration::from_h
 /// The failure of a backup, a client or another part of the agent. An update shows it with its causes, and does not inspect it.
 pub type HostError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What an update needs from the agent that directs it. Errors are texts, because they are only shown to the owner.
+/// What an update needs from the agent that directs it. Its errors are only shown to the owner.
 pub trait UpdateHost: Sync {
     fn node_name(&self) -> &str;
     fn voters(&self) -> Vec<String>;

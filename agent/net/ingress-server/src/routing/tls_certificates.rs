@@ -49,7 +49,6 @@ pub struct SharedKey {
 #[derive(Debug)]
 struct ParsedCertificate {
     resource_version: Option<String>,
-    /// The error is the text for users.
     certificate: Result<Arc<CertifiedKey>, Arc<CertificateError>>,
 }
 
