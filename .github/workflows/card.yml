@@ -35,7 +35,7 @@ jobs:
           persist-credentials: false
       - name: Build
         run: >-
-          docker run --rm -v "${PWD}:/src" -v bramble:/cache docker.io/library/rust:1.95.0-bookworm
+          docker run --rm -v "${PWD}:/src" -v bramble:/cache docker.io/library/rust:1.100.1-bookworm
           /src/image-builder/in-container "${PWD}" "$BOARD"
           --base-url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$TAG"
       # The files of a fork are public, so the private key ends with this job.

@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --cgroupns=host --init
       volumes: [/tmp, /var/tmp, /var/lib/bramble-lab]
     env:
@@ -32,6 +32,8 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v6
+        with: { node-version: 26, package-manager-cache: false }
       - name: Install the tools
         run: |
           rustup component add clippy rustfmt

@@ -49,7 +49,7 @@ jobs:
     timeout-minutes: 240
     # The programs need at most the C library that they are built with, so this is the oldest supported Debian.
     # It has no standard library for ARM, so the compiler for ARM is that of image-builder/toolchain/rust.toml, as in ci.yml.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     strategy:
       matrix:
         arch: [armhf, arm64, amd64]
@@ -123,7 +123,7 @@ jobs:
     needs: sign
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

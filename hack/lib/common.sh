@@ -70,7 +70,7 @@ run_with_rust() {
     sudo -u "$SUDO_USER" -H bash -lc 'cd "$1" && export PATH="$2:$PATH" && shift 2 && exec env "$@"' run_with_rust \
       "$PWD" "$OUT/tools" ${variables[@]+"${variables[@]}"} "$@"
   else
-    die "cargo is missing" "install Rust 1.90 or newer: https://rustup.rs"
+    die "cargo is missing" "install Rust 1.100 or newer: https://rustup.rs"
   fi
 }
 

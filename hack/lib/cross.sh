@@ -36,16 +36,17 @@ target_flags() {
   case "$1" in armv7-*) echo "-C target-feature=+thumb-mode" ;; esac
 }
 
-# select_rustc TARGET: sets cross_rustc to a compiler that has the target's standard library.
+# select_rustc TARGET: sets cross_rustc to a compiler that has the target's standard library, and cross_cargo_options.
 select_rustc() {
   local target=$1 libdir root="$CACHE/rust"
   libdir=$(rustc --print target-libdir --target "$target" 2>/dev/null || true)
   if [ -n "$libdir" ] && compgen -G "$libdir/libstd-*.rlib" >/dev/null; then
-    cross_rustc=rustc
+    cross_rustc=rustc cross_cargo_options=()
     return
   fi
   if [ "$(uname -m)" = x86_64 ] && run_image_builder unpack image-builder/toolchain/rust.toml --into "$root"; then
-    cross_rustc="$root/rustc"
+    # Debian's compiler is a few releases behind the version that Cargo.toml requires. CI checks that it can build the agent.
+    cross_rustc="$root/rustc" cross_cargo_options=(--ignore-rust-version)
     printf '#!/bin/sh\nLD_LIBRARY_PATH=%s/usr/lib/x86_64-linux-gnu exec %s/usr/bin/rustc "$@"\n' "$root" "$root" \
       >"$cross_rustc.new"
     chmod 755 "$cross_rustc.new"
@@ -119,7 +120,7 @@ cross_build() {
       RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
       "CARGO_TARGET_${upper_target}_LINKER=$gnu-gcc" "CC_$lower_target=$gnu-gcc" "AR_$lower_target=$gnu-ar" \
       LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$CACHE/sysroot/usr/lib/$gnu" \
-      cargo --config "paths=[${paths%,}]" "$1" -q --locked --profile "$PROFILE" --target "$target" "${@:2}"
+      cargo --config "paths=[${paths%,}]" "$1" -q --locked "${cross_cargo_options[@]}" --profile "$PROFILE" --target "$target" "${@:2}"
   }
   if [ "$is_check_only" = yes ]; then
     step "$board: checking the agent for $target"

@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tower::BoxError;
 
 const API_PORT: u16 = 6443;
@@ -147,7 +147,7 @@ pub fn tls_config_from_kubeconfig(text: &str) -> Result<ClientConfig, BoxError> 
     let certificate = read_pem("/users/0/user/client-certificate-data")?;
     let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(&read_pem("/users/0/user/client-key-data")?)?;
-    Ok(ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+    Ok(ClientConfig::builder_with_provider(tls_trust::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)?)

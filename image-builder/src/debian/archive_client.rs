@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 use std::time::Duration;
+use ureq::tls::TlsConfig;
 
 /// Time-out for a response and for each read. A whole download has none, because it can take much longer.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,8 +20,10 @@ pub struct ArchiveClient {
 
 impl Default for ArchiveClient {
     fn default() -> Self {
+        let crypto = tls_trust::crypto_provider();
         let config = ureq::Agent::config_builder()
             .user_agent(concat!("bramble-image-builder/", env!("CARGO_PKG_VERSION")))
+            .tls_config(TlsConfig::builder().unversioned_rustls_crypto_provider(crypto).build())
             .timeout_connect(Some(Duration::from_secs(20)))
             .timeout_recv_response(Some(READ_TIMEOUT))
             .timeout_per_read(Some(READ_TIMEOUT));

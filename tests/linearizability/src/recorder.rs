@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_rustls::rustls::ClientConfig;
 

@@ -15,7 +15,7 @@ use linearizability::history::FaultRecord;
 use linearizability::recorder::{RecorderConfig, Recording};
 use linearizability::{History, check_history};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Time before the first fault.
 const UNDISTURBED_TIME: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use api_client::pod::{assigned_node, is_pod_active, is_pod_ready};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube_core::ResourceExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 
 const LOG_MAGIC: u64 = 0x006a_7366_7773_6872;
 const FLUSH_FLAG: u64 = 1;
@@ -114,7 +114,7 @@ impl WriteLog {
         &self,
         card: &File,
         entry_index: usize,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) -> Result<SimulatedPowerCut> {
         let first_unflushed = self.entries[..entry_index]
             .iter()

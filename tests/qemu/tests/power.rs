@@ -11,7 +11,7 @@ use boot_slots::{BootAction, Slot, SpareSlot, TrybootTarget};
 use qemu::guest_checks::{MINUTE, wait_for_network};
 use qemu::{FileServer, Guest, GuestNetwork, MachineType, SdCard, WriteLog};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Number of power cuts while the new system is written and selected, and while it is on trial.
 const CUTS_DURING_UPGRADE: usize = 16;

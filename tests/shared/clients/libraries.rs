@@ -39,7 +39,7 @@ fn documented_client_library_examples_work() {
     let _definitions_lock = cluster.lock_cluster("definitions");
     // The examples in Python cordon and uncordon a node.
     let _cordon_lock = cluster.lock_cluster("cordon");
-    let (cluster, node) = (&cluster, &clients_directory().join("javascript/node/bin/node"));
+    let (cluster, node) = (&cluster, "node");
     std::thread::scope(|scope| {
         scope.spawn(|| assert_client_succeeds(cluster, PYTHON_PATH, &["pods.py"]));
         scope.spawn(|| assert_client_succeeds(cluster, node, &["--test", "pods.js"]));

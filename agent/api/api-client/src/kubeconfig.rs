@@ -298,7 +298,7 @@ mod tests {
     /// Serves an API with a certificate for `api.example`. It requires a client certificate, answers the
     /// first request as if there were no leader, and has the node `n1`.
     async fn serve_test_api(authority: &TestCertificateAuthority) -> u16 {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tls_trust::crypto_provider();
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(authority.certificate.as_bytes()).unwrap()).unwrap();
         let verifier =

@@ -12,7 +12,7 @@ use axum::body::Body;
 use http::{Request, header};
 use http_body_util::BodyExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use store::InMemoryKv;
 

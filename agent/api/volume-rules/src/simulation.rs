@@ -24,7 +24,7 @@ use proptest::prelude::{any, proptest};
 use proptest::strategy::Strategy;
 use proptest::test_runner::Config;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::disk::{Files, VolumeDisk, Writes};
 use self::nodes::SimulatedNode;

@@ -90,7 +90,7 @@ impl std::fmt::Display for JoinToken {
 }
 
 fn random_lower_case_alphanumeric(length: usize) -> String {
-    use rand::Rng;
+    use rand::RngExt;
     const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
     let mut rng = rand::rng();
     (0..length).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char).collect()

@@ -115,7 +115,7 @@ impl SchedulerLoop {
             client,
             cache: SchedulerCache::new(config.name.clone()),
             scheduler_name: config.name,
-            rng: config.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64),
+            rng: config.seed.map_or_else(rand::make_rng, StdRng::seed_from_u64),
             metrics: config.metrics,
             running_writes: JoinSet::new(),
             retry_queue: BTreeSet::new(),

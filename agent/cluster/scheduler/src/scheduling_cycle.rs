@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Pod;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cache::scheduler_cache::{NamespacedName, SchedulerCache};
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
@@ -32,7 +32,7 @@ pub(crate) fn choose_node(
     pod: &Pod,
     volumes: &PodVolumes,
     snapshot: &mut ClusterSnapshot,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Result<String, FitError> {
     let excluded_by_images = cache.nodes_excluded_by_images(pod, snapshot);
     let mut result = Err(FitError(String::new()));
@@ -61,7 +61,7 @@ pub(crate) fn choose_node(
 pub(crate) fn schedule_pod(
     pod: &Pod,
     context: &SchedulingContext<'_>,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Result<String, FitError> {
     let snapshot = context.snapshot;
     if snapshot.nodes.is_empty() {

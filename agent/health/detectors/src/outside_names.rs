@@ -35,15 +35,13 @@ pub async fn report_outside_names(
     let (mut failed_lookups, mut failed_intervals) = (0, 0);
     let online_file = data_dir.join(ONLINE_FILE);
     let mut was_online = tokio::fs::try_exists(&online_file).await.unwrap_or_default();
-    for interval in 0_u64.. {
+    for interval in (0..OFFLINE_PROBE_INTERVALS).cycle() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let count = metrics.upstream.failed_lookups();
         let has_new_failures = std::mem::replace(&mut failed_lookups, count) != count;
         if has_new_failures || (was_online && failed_intervals > 0) {
             failed_intervals += 1;
-        } else if was_online
-            || (failed_intervals < MIN_FAILED_INTERVALS && !interval.is_multiple_of(OFFLINE_PROBE_INTERVALS))
-        {
+        } else if was_online || (failed_intervals < MIN_FAILED_INTERVALS && interval != 0) {
             continue;
         }
         let servers = sys::run_blocking(list_servers.clone()).await;

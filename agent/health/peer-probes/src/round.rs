@@ -35,7 +35,9 @@ impl ProbeRound {
         let (mut links, mut paths) =
             (BTreeMap::<String, LinkHistory>::new(), BTreeMap::<String, PeerState>::new());
         let mut had_firewall = None;
-        for round in 1_usize.. {
+        let mut round = 0_usize;
+        loop {
+            round = round.wrapping_add(1);
             tokio::time::sleep(scale_problem_delay(ROUND_INTERVAL)).await;
             if round.is_multiple_of(2) {
                 self.client_address_check.notify_one();

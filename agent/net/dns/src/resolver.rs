@@ -190,7 +190,9 @@ fn add_records(
                 .extend(targets.into_iter().map(|target| new_record(owner, RData::PTR(PTR(target)))));
         }
         NameLookup::Txt(text) if is_requested(RecordType::TXT) => {
-            answer.records.push(new_record(owner, RData::TXT(TXT::new(vec![text.to_owned()]))));
+            answer
+                .records
+                .extend(TXT::try_from(text.to_owned()).map(|text| new_record(owner, RData::TXT(text))));
         }
         NameLookup::ZoneApex => {
             if is_requested(RecordType::SOA) {

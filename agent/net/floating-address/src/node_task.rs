@@ -249,12 +249,14 @@ impl FloatingAddressTask {
     async fn run_election(&self, config: ElectionConfig) -> anyhow::Error {
         let stop_thread = self.shutdown.child_token();
         let _stop_guard = stop_thread.clone().drop_guard();
-        let run = async {
-            let runtime = start_prioritized_runtime("addresses", stop_thread)?;
-            anyhow::Ok(runtime.spawn(crate::run_address_election(config)).await??)
+        let runtime = match start_prioritized_runtime("addresses", stop_thread) {
+            Ok(runtime) => runtime,
+            Err(error) => return error.into(),
         };
-        let Err(error) = run.await;
-        error
+        match runtime.spawn(crate::run_address_election(config)).await {
+            Ok(Err(error)) => error.into(),
+            Err(error) => error.into(),
+        }
     }
 
     /// Saves the state for the next agent after each change.

@@ -82,7 +82,7 @@ impl DeviceManager {
                     plugins.push(plugin);
                 }
                 Some(_) = plugins.next() => {}
-                else => return std::future::pending().await,
+                else => std::future::pending().await,
             }
         }
     }

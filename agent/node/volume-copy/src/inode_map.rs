@@ -114,7 +114,7 @@ impl Extend<u64> for InodeSet {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

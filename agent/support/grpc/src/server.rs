@@ -53,7 +53,7 @@ pub async fn serve(listener: UnixListener, service: Arc<dyn GrpcService>) -> Inf
 
 async fn serve_connection(stream: UnixStream, service: Arc<dyn GrpcService>) {
     let (from_client, to_client) = stream.into_split();
-    let (from_pipe, to_pipe) = tokio::io::simplex(PIPE_BYTES);
+    let (to_pipe, from_pipe) = tokio_util::io::simplex::new(PIPE_BYTES);
     let handler = hyper::service::service_fn(move |request| answer_request(service.clone(), request));
     let stream = TokioIo::new(tokio::io::join(from_pipe, to_client));
     tokio::select! {

@@ -27,13 +27,7 @@ impl Histogram {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
         let add = |bits| (f64::from_bits(bits) + duration.as_micros() as f64).to_bits();
-        // `AtomicU64::update` has this loop, but needs Rust 1.95.
-        let mut bits = self.sum_micros.load(Ordering::Relaxed);
-        while let Err(current) =
-            self.sum_micros.compare_exchange_weak(bits, add(bits), Ordering::Relaxed, Ordering::Relaxed)
-        {
-            bits = current;
-        }
+        self.sum_micros.update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// The upper bounds, each with the number of durations up to it.

@@ -14,7 +14,7 @@ pub struct AcceptAnyServerCertificate(WebPkiSupportedAlgorithms);
 
 impl Default for AcceptAnyServerCertificate {
     fn default() -> Self {
-        Self(rustls::crypto::ring::default_provider().signature_verification_algorithms)
+        Self(crate::crypto_provider().signature_verification_algorithms)
     }
 }
 

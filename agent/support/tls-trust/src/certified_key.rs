@@ -1,6 +1,5 @@
 //! Certificates of any X.509 version with their keys.
 
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, InconsistentKeys};
@@ -13,7 +12,7 @@ pub fn load_certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, Error> {
-    let key = default_provider().key_provider.load_private_key(key)?;
+    let key = crate::crypto_provider().key_provider.load_private_key(key)?;
     let public_key = read_public_key(chain.first().ok_or(Error::NoCertificatesPresented)?)?;
     if key.public_key().is_some_and(|own_key| own_key != public_key) {
         return Err(InconsistentKeys::KeyMismatch.into());

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 use rustls::server::ResolvesServerCert;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{CipherSuite, ServerConfig};
@@ -39,7 +38,11 @@ impl CipherOrder {
     }
 
     pub(crate) fn crypto_provider(self) -> Arc<CryptoProvider> {
-        let mut provider = default_provider();
+        #[expect(
+            deprecated,
+            reason = "the providers with post-quantum key exchange need aws-lc, which is much larger"
+        )]
+        let mut provider = rustls::crypto::ring::default_provider();
         if self == Self::ChaCha20First {
             provider.cipher_suites.sort_by_key(|suite| !CHACHA20_SUITES.contains(&suite.suite()));
         }

@@ -39,7 +39,7 @@ impl TrustedCertificates {
         if roots.is_empty() {
             return Err(TrustError::NoCertificates);
         }
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::crypto_provider().signature_verification_algorithms;
         Ok(Self { roots, certificates, algorithms })
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::history::{
     ChangeType, History, Micros, ObjectChange, ObjectVersion, Operation, Request, Response, Revision,

@@ -37,7 +37,7 @@ impl BenchTarget {
         roots.add(CertificateDer::from_pem_file(ca)?)?;
         let chain =
             CertificateDer::pem_file_iter(certificate)?.collect::<std::result::Result<Vec<_>, _>>()?;
-        let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+        let provider = tls_trust::crypto_provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

@@ -127,7 +127,7 @@ pub(super) fn server_tls_config_for_clients(
         (server_certificate.der().clone(), ca.pem())
     };
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls_trust::crypto_provider();
     let verifier = client_ca.map_or_else(WebPkiClientVerifier::no_client_auth, |authority| {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();

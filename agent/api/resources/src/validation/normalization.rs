@@ -141,7 +141,9 @@ impl ObjectNormalizer {
                 *value = STANDARD.encode(bytes).into();
                 return;
             }
-            Err(DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _)) => offset,
+            Err(DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol { offset, .. }) => {
+                offset
+            }
             Err(_) => text.len() / 4 * 4,
         };
         if self.violations.type_errors.len() < MAX_REPORTED_ERRORS {

@@ -48,7 +48,8 @@ impl BackupService {
             _ => {
                 self.interruption.notify_waiters();
                 // The leader needs the lock to turn backups off.
-                Some(self.lock_repository(progress).await).filter(|_| !matches!(request, Command(Disable)))
+                let lock = self.lock_repository(progress).await;
+                (!matches!(request, Command(Disable))).then_some(lock)
             }
         };
         Ok(match request {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_socket::{BackupRetention, BackupSnapshot};
 use jiff::Timestamp;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{CLAIMS, InjectedBug, UPGRADE_NIGHT, World};
 use crate::rules::history::BackupHistory;

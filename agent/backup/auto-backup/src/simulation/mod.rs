@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use agent_socket::BackupRetention;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::cluster::SimulatedCluster;
 use self::repository::SimulatedRepository;

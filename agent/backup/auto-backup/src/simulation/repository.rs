@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_socket::BackupSnapshot;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::cluster::SimulatedCluster;
@@ -38,7 +38,7 @@ impl SimulatedRepository {
         order_snapshots(self.snapshots.values().rev().map(|stored| stored.snapshot.clone()).collect())
     }
 
-    pub(super) fn damage_blob(&mut self, rng: &mut impl Rng) {
+    pub(super) fn damage_blob(&mut self, rng: &mut impl RngExt) {
         self.damaged_blobs
             .extend(self.snapshots.values().rev().take(9).choose(rng).map(|stored| stored.blob));
     }

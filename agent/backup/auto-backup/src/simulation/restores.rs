@@ -2,7 +2,7 @@
 
 use agent_socket::BackupSnapshot;
 use jiff::Timestamp;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Invariant::RestoreTakesWhatWasAskedFor;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_socket::{BackupLosses, HistoryRelation};
 use futures::FutureExt;
 use jiff::Timestamp;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::cluster::{SimulatedCluster, SimulatedVolume};

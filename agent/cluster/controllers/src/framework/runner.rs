@@ -9,7 +9,7 @@ use kube_core::{
     discovery::{Scope, verbs},
 };
 use problem_kinds::ObjectFaultReporter;
-use rand::{SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -82,7 +82,7 @@ impl ControllerManager {
             faults: HashMap::new(),
             rewrite_backoff: RewriteBackoff::default(),
             in_progress: JoinSet::new(),
-            rng: StdRng::from_os_rng(),
+            rng: rand::make_rng(),
             rediscover_kinds: false,
         }
     }

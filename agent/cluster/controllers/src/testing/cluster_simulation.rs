@@ -17,7 +17,7 @@ use k8s_openapi::api::{
     core::v1::{Node, Pod},
 };
 use proptest::{arbitrary::any, proptest, strategy::Strategy, test_runner::Config};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use scheduler::{PodBinding, SimulatedScheduler};
 use serde_json::{Value, json};
 

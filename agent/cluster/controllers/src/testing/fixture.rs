@@ -229,7 +229,7 @@ impl ControllerFixture {
                 config: &self.config,
                 wall_time: self.wall_time,
                 now: self.now,
-                rng: &mut self.rng.clone(),
+                rng: &mut StdRng::seed_from_u64(1),
                 last_failure: None,
             });
             (self.damage_writes)(&mut outcome.writes);

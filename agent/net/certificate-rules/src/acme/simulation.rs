@@ -16,7 +16,7 @@ use proptest::strategy::Strategy;
 use proptest::test_runner::Config;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::authority::SimulatedCa;
 use self::faults::Fault;

@@ -60,7 +60,10 @@ impl UpdateServer {
     async fn update(&self, name: &Name, value: &str, class: DNSClass, ttl: u32) -> Result<()> {
         let mut request = new_query(&self.find_zone(name).await?, RecordType::SOA);
         request.metadata.op_code = OpCode::Update;
-        let mut record = Record::from_rdata(name.clone(), ttl, RData::TXT(TXT::new(vec![value.to_owned()])));
+        let text = TXT::try_from(value.to_owned()).map_err(|_| {
+            DnsFailureKind::InvalidSettings.error("the challenge is too long for a TXT record")
+        })?;
+        let mut record = Record::from_rdata(name.clone(), ttl, RData::TXT(text));
         record.dns_class = class;
         // An update has its changes in the place of the authority section.
         request.add_authority(record);

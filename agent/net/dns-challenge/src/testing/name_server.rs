@@ -39,7 +39,7 @@ impl ZoneData {
     }
 
     pub(crate) fn add_txt(&mut self, name: &str, value: &str) {
-        self.add(name, RData::TXT(TXT::new(vec![value.to_owned()])));
+        self.add(name, RData::TXT(TXT::try_from(value.to_owned()).expect("a short value")));
     }
 
     pub(crate) fn add_name_server(&mut self, zone: &str, host: &str, address: IpAddr) {

@@ -66,7 +66,11 @@ fn extended_response_code_is_encoded() {
 #[test]
 fn long_responses_are_truncated_to_the_limit_of_the_client() {
     let mut message = response_message(address_records(60));
-    message.add_additional(Record::from_rdata(web(), 60, RData::TXT(TXT::new(vec!["x".repeat(200)]))));
+    message.add_additional(Record::from_rdata(
+        web(),
+        60,
+        RData::TXT(TXT::try_from("x".repeat(200)).unwrap()),
+    ));
     let response = EncodedResponse::from_message(&message).unwrap();
     let query = parse_query(&query_message("web.", RecordType::A));
     let bytes = response.to_bytes(&query, OPTIONS);

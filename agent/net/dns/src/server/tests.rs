@@ -274,7 +274,7 @@ async fn long_upstream_responses_are_fetched_over_tcp_and_truncated_for_udp() {
         let (mut stream, _) = listener.accept().await.unwrap();
         let query = read_message(&mut stream).await;
         let mut response = new_response(&query, ResponseCode::NoError);
-        let text = TXT::new((0..20).map(|_| "x".repeat(250)).collect());
+        let text = TXT::try_new((0..20).map(|_| [b'x'; 250])).unwrap();
         response.add_answer(Record::from_rdata(query.queries[0].name().clone(), 60, RData::TXT(text)));
         write_message(&mut stream, &response).await;
     });

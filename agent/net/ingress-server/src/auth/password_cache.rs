@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use ring::hmac;
 use tokio::sync::Semaphore;
 

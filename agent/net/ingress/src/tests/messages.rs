@@ -158,7 +158,7 @@ async fn secrets_can_have_certificates_of_version_1() {
 async fn applications_can_have_certificates_of_version_1() {
     let chain = vec![CertificateDer::from_pem_slice(VERSION_1_CERTIFICATE).unwrap()];
     let key = load_certified_key(chain, PrivateKeyDer::from_pem_slice(VERSION_1_KEY).unwrap()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(tls_trust::crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

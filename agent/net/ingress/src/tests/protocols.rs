@@ -37,7 +37,7 @@ fn create_certificate(name: &str, host: &str, alpn_protocol: &str) -> (Value, Ar
         "data": {"tls.crt": encode(certificate.pem()), "tls.key": encode(key.serialize_pem())}});
     let mut roots = RootCertStore::empty();
     roots.add(certificate.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls_trust::crypto_provider();
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -60,7 +60,7 @@ pub(crate) async fn publish_drivers(
             Ok(()) = node_uid.changed() => {}
             () = sleep_until(grace_end), if keeps_others => {}
             () = async { backoff.wait().await }, if last_error.is_some() => {}
-            else => return std::future::pending().await,
+            else => std::future::pending().await,
         }
     }
 }

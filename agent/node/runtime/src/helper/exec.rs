@@ -77,10 +77,11 @@ struct ExecStateDir(PathBuf);
 impl ExecStateDir {
     fn create(bundle: &ContainerBundle, container_id: &str) -> io::Result<Self> {
         let original = bundle.libcontainer_dir();
-        let state = fs::read(original.join(container_id).join("state.json"))?;
         let copy = Self(original.join(format!(".exec-{}", std::process::id())));
         fs::create_dir_all(copy.0.join(container_id))?;
-        fs::write(copy.0.join(container_id).join("state.json"), state)?;
+        for name in ["state.json", "youki_config.json"] {
+            fs::copy(original.join(container_id).join(name), copy.0.join(container_id).join(name))?;
+        }
         Ok(copy)
     }
 }
@@ -119,7 +120,7 @@ fn start_command(
     // With `detach`, libcontainer sends the terminal to the console socket.
     let build_result = builder.as_tenant().with_process(Some(&process_file)).with_detach(spec.tty).build();
     let pid = match build_result {
-        Ok(pid) => Pid::from_raw(pid.as_raw()).ok_or(ProcessStartError::NoPid)?,
+        Ok((pid, _)) => Pid::from_raw(pid.as_raw()).ok_or(ProcessStartError::NoPid)?,
         Err(e) => {
             let _ = fs::remove_file(dir.join(&console));
             return Err(wait_for_exec(errors).err().unwrap_or_else(|| e.into()));

@@ -142,7 +142,7 @@ impl SupervisedContainer {
         if job.spec.tty {
             builder = builder.with_console_socket(Some(bundle.join(CONSOLE_SOCKET)));
         }
-        let mut container = builder.as_init(bundle.path()).with_systemd(false).build()?;
+        let (mut container, _) = builder.as_init(bundle.path()).with_systemd(false).build()?;
         let pid =
             container.pid().map(|p| p.as_raw()).and_then(Pid::from_raw).ok_or(ProcessStartError::NoPid)?;
         let pidfd =

@@ -79,7 +79,7 @@ impl Fixture {
     }
 
     /// Also moves files out of the volume and back.
-    fn change_randomly(&self, random: &mut impl Rng) {
+    fn change_randomly(&self, random: &mut impl RngExt) {
         let [path, other_path] = [(); 2].map(|()| {
             let top = if random.random_ratio(1, 10) { self.path("outside") } else { self.source.clone() };
             top.join(

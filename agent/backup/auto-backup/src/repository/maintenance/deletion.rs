@@ -1,9 +1,8 @@
 //! Deletes files on an S3 or REST server where restic cannot: on a full target, and if a snapshot cannot be decrypted.
 
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use reqwest::{Client, StatusCode, Url};
 use rusty_s3::Method;
@@ -133,7 +132,7 @@ impl<'a> RepositoryServer<'a> {
             percent_encode(&Vec::from_iter(percent_decode_str(url.path())), ENCODED_IN_S3_PATHS).to_string();
         url.set_path(&path);
         let (query, headers) = (subresource.map(|name| (name, "")).into_iter(), std::iter::empty());
-        let now = Timestamp::now();
+        let now = SystemTime::now().try_into().unwrap_or_default();
         rusty_s3::signing::sign(
             &now,
             method,

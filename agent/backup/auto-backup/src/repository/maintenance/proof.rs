@@ -25,7 +25,7 @@ fn choose_sample(listing: &mut dyn BufRead) -> Vec<SampleFile> {
     // JSON cannot express a name that is not UTF-8.
     let files =
         files.filter(|file: &SampleFile| file.size > 0 && !file.path.contains(char::REPLACEMENT_CHARACTER));
-    rand::seq::IteratorRandom::choose_multiple(files, &mut rand::rng(), FILES_PER_SNAPSHOT)
+    rand::seq::IteratorRandom::sample(files, &mut rand::rng(), FILES_PER_SNAPSHOT)
 }
 
 impl ResticSession {

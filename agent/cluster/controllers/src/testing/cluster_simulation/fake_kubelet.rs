@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Node, Pod},
 };
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

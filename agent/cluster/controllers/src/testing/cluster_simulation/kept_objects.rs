@@ -5,7 +5,7 @@ use k8s_openapi::api::{
     apps::v1::ReplicaSet,
     core::v1::{Endpoints, Pod, Service},
 };
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::ClusterSimulation;

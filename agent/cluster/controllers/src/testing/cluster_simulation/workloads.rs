@@ -6,7 +6,7 @@ use k8s_openapi::api::{
     core::v1::Pod,
     policy::v1::PodDisruptionBudget,
 };
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::ClusterSimulation;

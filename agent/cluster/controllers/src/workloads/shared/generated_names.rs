@@ -2,7 +2,7 @@
 //! form no words.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-use rand::Rng;
+use rand::RngExt;
 use ring::digest::{Context, SHA256};
 
 const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
@@ -11,7 +11,7 @@ const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const MAX_PREFIX_LENGTH: usize = 57;
 
 /// Returns `prefix` followed by five random characters.
-pub(crate) fn random_name(prefix: &str, rng: &mut impl Rng) -> String {
+pub(crate) fn random_name(prefix: &str, rng: &mut impl RngExt) -> String {
     let mut name: String = prefix.chars().take(MAX_PREFIX_LENGTH).collect();
     for _ in 0..5 {
         name.push(char::from(NAME_ALPHABET[rng.random_range(0..NAME_ALPHABET.len())]));

@@ -1,6 +1,6 @@
 //! The faults of the simulation, and for how long each fault excuses a missing certificate.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::{Simulation, host_name, secret_name};

@@ -1,6 +1,6 @@
 //! Does what the agent's issuer does with the steps of the state machine.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::Simulation;
 use crate::acme::injected_bugs::InjectedBug;

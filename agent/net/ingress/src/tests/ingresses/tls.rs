@@ -15,7 +15,6 @@ use rcgen::{
 };
 use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::{Value, json};
@@ -285,7 +284,7 @@ async fn client_certificates_cover_all_ways_to_a_host() {
 
 /// Starts an application with TLS that answers one request on each connection.
 async fn start_tls_application(identity: CertifiedKey) -> u16 {
-    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let builder = ServerConfig::builder_with_provider(tls_trust::crypto_provider())
         .with_safe_default_protocol_versions();
     let config =
         builder.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));

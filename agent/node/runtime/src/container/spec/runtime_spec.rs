@@ -214,8 +214,6 @@ fn oci_process(spec: &ContainerSpec, context: &SpecContext, capabilities: &[Stri
             "bounding": capabilities, "effective": capabilities, "permitted": capabilities,
         },
     });
-    // `noNewPrivileges` is left out rather than set to `false`, because libcontainer would then not load the
-    // seccomp profile.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = json!(true);
     }

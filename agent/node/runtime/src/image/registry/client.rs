@@ -389,7 +389,7 @@ mod tests {
 
     #[tokio::test]
     async fn credentials_for_https_registry_are_not_sent_over_http() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = std::sync::Arc::unwrap_or_clone(tls_trust::crypto_provider()).install_default();
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = server.local_addr().unwrap().to_string();
         for insecure in [false, true] {
@@ -434,8 +434,10 @@ mod tests {
         let certificate = params.self_signed(&key).unwrap();
         let ca_file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&ca_file, certificate.pem()).unwrap();
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let config = rustls::ServerConfig::builder()
+        let _ = std::sync::Arc::unwrap_or_clone(tls_trust::crypto_provider()).install_default();
+        let config = rustls::ServerConfig::builder_with_provider(tls_trust::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate.der().clone()], key.serialize_der().try_into().unwrap());
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));

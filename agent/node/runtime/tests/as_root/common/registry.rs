@@ -74,7 +74,7 @@ impl RealRegistry {
     /// Adds credentials to each request, because registries without authentication ignore them.
     pub fn authenticated_request(&self, method: &str, url: &str) -> reqwest::RequestBuilder {
         // The runtime does the same when it starts, which may be later.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = std::sync::Arc::unwrap_or_clone(tls_trust::crypto_provider()).install_default();
         let method = method.parse().unwrap();
         reqwest::Client::new().request(method, url).basic_auth("bramble", Some("secret"))
     }

@@ -142,7 +142,7 @@ async fn tls_option_refuses_old_versions_and_unknown_names() {
     ])
     .await;
     let config =
-        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_protocol_versions(&[&TLS12]);
+        ClientConfig::builder_with_provider(tls_trust::crypto_provider()).with_protocol_versions(&[&TLS12]);
     let verifier = Arc::new(AcceptAnyServerCertificate::default());
     let config = config.unwrap().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     let old_client = TlsConnector::from(Arc::new(config));

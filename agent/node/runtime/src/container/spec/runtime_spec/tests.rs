@@ -48,7 +48,7 @@ fn generated_spec_can_be_parsed() {
         let config: oci_spec::runtime::Spec = serde_json::from_str(&text).unwrap();
         let process = config.process().as_ref().unwrap();
         assert_eq!(process.user().additional_gids().as_deref(), Some(&[6, 9, 7][..]));
-        assert_eq!(process.no_new_privileges(), None, "false would disable seccomp");
+        assert_eq!(process.no_new_privileges(), None);
         assert_eq!(process.cwd(), &PathBuf::from("/"));
         assert_eq!(process.oom_score_adj(), None, "libcontainer would change that of the shim");
         let linux = config.linux().as_ref().unwrap();
