@@ -55,9 +55,9 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
     pub async fn get(&self, name: &str) -> Result<K, ApiError> {
         let params = GetParams::default();
         let request = if K::metadata_api() {
-            self.requests.get_metadata(&escape_object_name(name), &params)?
+            self.requests.get_metadata(name, &params)?
         } else {
-            self.requests.get(&escape_object_name(name), &params)?
+            self.requests.get(name, &params)?
         };
         self.client.request(request).await
     }
@@ -96,19 +96,11 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
     where
         K: Serialize,
     {
-        self.client
-            .request(self.requests.replace(
-                &escape_object_name(name),
-                &PostParams::default(),
-                to_json(object)?,
-            )?)
-            .await
+        self.client.request(self.requests.replace(name, &PostParams::default(), to_json(object)?)?).await
     }
 
     pub async fn patch<P: Serialize>(&self, name: &str, patch: &Patch<P>) -> Result<K, ApiError> {
-        self.client
-            .request(self.requests.patch(&escape_object_name(name), &PatchParams::default(), patch)?)
-            .await
+        self.client.request(self.requests.patch(name, &PatchParams::default(), patch)?).await
     }
 
     /// Creates or changes an object with server-side apply. Takes fields from other managers.
@@ -119,9 +111,7 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
         configuration: &impl Serialize,
     ) -> Result<K, ApiError> {
         let params = PatchParams::apply(field_manager).force();
-        self.client
-            .request(self.requests.patch(&escape_object_name(name), &params, &Patch::Apply(configuration))?)
-            .await
+        self.client.request(self.requests.patch(name, &params, &Patch::Apply(configuration))?).await
     }
 
     pub async fn replace_status(&self, name: &str, object: &K) -> Result<K, ApiError>
@@ -132,12 +122,7 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
     }
 
     pub async fn patch_status<P: Serialize>(&self, name: &str, patch: &Patch<P>) -> Result<K, ApiError> {
-        let request = self.requests.patch_subresource(
-            "status",
-            &escape_object_name(name),
-            &PatchParams::default(),
-            patch,
-        )?;
+        let request = self.requests.patch_subresource("status", name, &PatchParams::default(), patch)?;
         self.client.request(request).await
     }
 
@@ -146,14 +131,7 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
         K: Serialize,
     {
         let (params, object) = (PostParams::default(), to_json(object)?);
-        self.client
-            .request(self.requests.replace_subresource(
-                subresource,
-                &escape_object_name(name),
-                &params,
-                object,
-            )?)
-            .await
+        self.client.request(self.requests.replace_subresource(subresource, name, &params, object)?).await
     }
 
     /// Posts to a subresource, such as a pod's `binding`.
@@ -164,21 +142,13 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
         body: &impl Serialize,
     ) -> Result<T, ApiError> {
         let (params, body) = (PostParams::default(), to_json(body)?);
-        self.client
-            .request(self.requests.create_subresource(
-                subresource,
-                &escape_object_name(name),
-                &params,
-                body,
-            )?)
-            .await
+        self.client.request(self.requests.create_subresource(subresource, name, &params, body)?).await
     }
 
     /// Requests the deletion. The object may still exist until its finalizers are removed and its grace
     /// period ends.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<(), ApiError> {
-        let IgnoredAny =
-            self.client.request(self.requests.delete(&escape_object_name(name), params)?).await?;
+        let IgnoredAny = self.client.request(self.requests.delete(name, params)?).await?;
         Ok(())
     }
 

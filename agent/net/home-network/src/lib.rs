@@ -112,8 +112,9 @@ mod tests {
             (PROXY, "x-real-ip: 203.0.113.9", false),
         ] {
             let lines = header.lines().filter_map(|line| line.split_once(": "));
-            let headers =
-                lines.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+            let headers = lines
+                .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
+                .collect();
             let is_trusted = |address: IpAddr| address.to_string() == PROXY;
             let result = home.is_home_request(peer.parse().unwrap(), &headers, is_trusted);
             assert_eq!(result, is_home, "{peer} with {header:?}");

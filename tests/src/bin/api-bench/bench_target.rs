@@ -119,8 +119,8 @@ impl Http1Client {
     /// Sends a GET request with these `Accept` and `Accept-Encoding` headers. Returns the encoded body.
     pub async fn fetch_encoded(&mut self, uri: &str, accept: &str, encoding: &str) -> Result<Bytes> {
         let mut request = build_request(Method::GET, uri, None)?;
-        request.headers_mut().insert(ACCEPT, HeaderValue::from_str(accept)?);
-        request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_str(encoding)?);
+        request.headers_mut().insert(ACCEPT, HeaderValue::from_bytes(accept.as_bytes())?);
+        request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_bytes(encoding.as_bytes())?);
         Ok(self.send(request).await?.into_body().collect().await?.to_bytes())
     }
 

@@ -200,7 +200,7 @@ fn respond_with_document(
     let tag = format!("\"{:016X}\"", hasher.finish());
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, HeaderValue::from_str(&tag).map_err(Status::internal_error)?);
+    headers.insert(header::ETAG, HeaderValue::from_bytes(tag.as_bytes()).map_err(Status::internal_error)?);
     headers.insert(header::VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("public"));
     if header_str(request_headers, header::IF_NONE_MATCH) == tag {

@@ -2,7 +2,7 @@
 //!
 //! Each function returns all errors that it finds in a text. An empty list means that the text is valid.
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// A function that returns an error message for each rule that a text violates. An empty list means that the
@@ -262,10 +262,10 @@ pub fn validate_endpoint_ip(text: &str) -> Vec<String> {
 
 pub fn validate_cidr(text: &str) -> Vec<String> {
     let message = match text.parse::<IpNet>() {
-        Err(_) => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-        Ok(IpNet::V4(_)) if without_leading_zeros(text) != text => {
+        _ if without_leading_zeros(text).parse::<Ipv4Net>().is_ok_and(|net| net.to_string() != text) => {
             "must not have leading 0s in IP or prefix length"
         }
+        Err(_) => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
         Ok(IpNet::V6(net)) if net.addr().to_ipv4_mapped().is_some() => {
             "must not have an IPv4-mapped IPv6 address"
         }

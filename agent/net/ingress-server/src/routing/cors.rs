@@ -42,7 +42,9 @@ impl CorsPolicy {
         }
         response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         let mut insert = |name: HeaderName, text: &str| {
-            if let Some(value) = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty()) {
+            if let Some(value) =
+                HeaderValue::from_bytes(text.as_bytes()).ok().filter(|value| !value.is_empty())
+            {
                 response.insert(name, value);
             }
         };

@@ -267,7 +267,7 @@ mod tests {
         let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         let mut headers = HeaderMap::new();
         if let Some(value) = header {
-            headers.insert("x-version", HeaderValue::from_str(value).unwrap());
+            headers.insert("x-version", HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         let method = method.parse().unwrap();
         matcher.is_match(&RequestFacts {

@@ -165,7 +165,7 @@ impl CookieAffinity {
         if self.is_secure {
             text.push_str("; Secure");
         }
-        HeaderValue::from_str(&text).ok()
+        HeaderValue::from_bytes(text.as_bytes()).ok()
     }
 }
 
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(affinity.requested_value(&headers), None);
         headers.append(
             COOKIE,
-            HeaderValue::from_str(&format!("x=INGRESSCOOKIE; INGRESSCOOKIE={value}")).unwrap(),
+            HeaderValue::from_bytes(format!("x=INGRESSCOOKIE; INGRESSCOOKIE={value}").as_bytes()).unwrap(),
         );
         assert_eq!(affinity.requested_value(&headers), Some(value.as_str()));
     }

@@ -29,7 +29,7 @@ pub(crate) fn challenge_response(key_authorization: &str) -> Response<ResponseBo
 }
 
 pub fn redirect(status: StatusCode, location: &str) -> Response<ResponseBody> {
-    match HeaderValue::from_str(location) {
+    match HeaderValue::from_bytes(location.as_bytes()) {
         Ok(location) => {
             let mut response = Response::new(ResponseBody::empty());
             *response.status_mut() = status;

@@ -303,7 +303,8 @@ impl RequestHandler {
         if policy.reserves_certificate_headers || !certificate_headers.is_empty() {
             remove_reserved_headers(&mut head.headers, |name| name.starts_with("ssl-client-"));
             for (name, value) in certificate_headers {
-                head.headers.insert(name, value.parse().map_err(|_| invalid_address())?);
+                head.headers
+                    .insert(name, HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid_address())?);
             }
         }
         let request = ProxiedRequest { head, body, upgrade, has_reserved_memory: false };
@@ -376,7 +377,7 @@ impl RequestHandler {
     /// Removes the headers of the client that applications must not get or trust, and adds those of a proxy.
     fn replace_client_headers(&self, routed: &RoutedRequest, headers: &mut HeaderMap) {
         remove_connection_headers(headers);
-        if let Ok(host) = HeaderValue::from_str(&routed.authority) {
+        if let Ok(host) = HeaderValue::from_bytes(routed.authority.as_bytes()) {
             headers.insert(HOST, host);
         }
         set_forwarded_headers(headers, &routed.connection, routed.client, &self.trusted_proxies);
@@ -461,7 +462,7 @@ fn invalid_address() -> EarlyResponse {
 fn unauthorized_response(auth: &BasicAuth) -> Response<ResponseBody> {
     let mut response = error_page(StatusCode::UNAUTHORIZED, "Sign in to use this site.");
     let realm = auth.realm.replace(['"', '\\'], "");
-    let challenge = HeaderValue::from_str(&format!("Basic realm=\"{realm}\", charset=\"UTF-8\""));
+    let challenge = HeaderValue::from_bytes(format!("Basic realm=\"{realm}\", charset=\"UTF-8\"").as_bytes());
     let challenge = challenge.unwrap_or(HeaderValue::from_static("Basic"));
     response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
     response

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn requests_need_exactly_one_valid_host() {
         let authority = |version, uri: &str, hosts: &[&str]| {
-            let request = hosts.iter().fold(Request::get(uri), |request, host| request.header(HOST, *host));
+            let request =
+                hosts.iter().fold(Request::get(uri), |request, host| request.header(HOST, host.as_bytes()));
             request_authority(&request.version(version).body(()).unwrap()).map(str::to_owned)
         };
         for host in ["a", "a_b.example.:80", "[::1]:80", "10.0.0.1", "a:"] {

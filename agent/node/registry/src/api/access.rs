@@ -293,7 +293,7 @@ impl AccessControl {
         if let Some((access, repository)) = scope {
             challenge += &format!(",scope=\"repository:{repository}:{}\"", access.scope_actions());
         }
-        HeaderValue::from_str(&challenge).ok()
+        HeaderValue::from_bytes(challenge.as_bytes()).ok()
     }
 }
 

@@ -179,7 +179,7 @@ impl ImageRegistry {
 }
 
 pub(crate) fn to_header_value(text: &str) -> Result<header::HeaderValue, RegistryApiError> {
-    header::HeaderValue::from_str(text).map_err(|_| {
+    header::HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
         let message = format!("{text:?} contains characters that HTTP headers do not allow");
         RegistryApiError::new(StatusCode::BAD_REQUEST, "UNSUPPORTED", message)
     })

@@ -71,7 +71,7 @@ pub(in crate::http) fn response_with_etag(
     let is_unchanged = header_str(request_headers, header::IF_NONE_MATCH) == tag;
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, HeaderValue::from_str(&tag).map_err(Status::internal_error)?);
+    headers.insert(header::ETAG, HeaderValue::from_bytes(tag.as_bytes()).map_err(Status::internal_error)?);
     headers.insert(header::VARY, HeaderValue::from_static("Accept"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("public"));
     if is_unchanged {

@@ -54,7 +54,8 @@ pub(in crate::http) fn take_bearer_token(headers: &mut HeaderMap) -> Result<()> 
     if other_protocols.is_empty() {
         return Err(Status::unauthorized());
     }
-    let protocols = HeaderValue::from_str(&other_protocols.join(", ")).map_err(|_| Status::unauthorized())?;
+    let protocols =
+        HeaderValue::from_bytes(other_protocols.join(", ").as_bytes()).map_err(|_| Status::unauthorized())?;
     headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
     let token = URL_SAFE_NO_PAD.decode(token).map_err(|_| Status::unauthorized())?;
     let value = HeaderValue::from_bytes(&[b"Bearer ", token.as_slice()].concat());

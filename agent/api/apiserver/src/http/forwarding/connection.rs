@@ -92,7 +92,7 @@ fn build_forwarded_request(request: Request<Body>, path: Uri, host: &str) -> Res
         headers.remove(name);
     }
     headers.remove(header::AUTHORIZATION);
-    headers.insert(header::HOST, HeaderValue::from_str(host).map_err(Status::internal_error)?);
+    headers.insert(header::HOST, HeaderValue::from_bytes(host.as_bytes()).map_err(Status::internal_error)?);
     let mut forwarded_request = Request::new(body);
     *forwarded_request.method_mut() = parts.method;
     *forwarded_request.uri_mut() = path;

@@ -121,7 +121,7 @@ impl BackendProxy {
         let mut response = forward_to_backend(stream, request, path, &url_rewriter.backend_host).await?;
         let location = header_text(response.headers(), &header::LOCATION);
         if let Some(new_location) =
-            url_rewriter.rewrite_url(&location).and_then(|url| HeaderValue::from_str(&url).ok())
+            url_rewriter.rewrite_url(&location).and_then(|url| HeaderValue::from_bytes(url.as_bytes()).ok())
         {
             response.headers_mut().insert(header::LOCATION, new_location);
             return Ok(response);
@@ -262,7 +262,8 @@ fn is_proxyable_ip(ip: IpAddr) -> bool {
 fn redirect_to(location: &str) -> Result<Response<Body>> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    let location = HeaderValue::from_str(location).map_err(|e| Status::bad_request(e.to_string()))?;
+    let location =
+        HeaderValue::from_bytes(location.as_bytes()).map_err(|e| Status::bad_request(e.to_string()))?;
     response.headers_mut().insert(header::LOCATION, location);
     Ok(response)
 }
@@ -271,7 +272,7 @@ fn redirect_to(location: &str) -> Result<Response<Body>> {
 fn set_forwarded_headers(headers: &mut HeaderMap, path: &str) {
     let host = headers.get(header::HOST).cloned();
     for (name, value) in [
-        ("x-forwarded-uri", HeaderValue::from_str(path).ok()),
+        ("x-forwarded-uri", HeaderValue::from_bytes(path.as_bytes()).ok()),
         ("x-forwarded-host", host),
         ("x-forwarded-proto", Some(HeaderValue::from_static("https"))),
     ] {

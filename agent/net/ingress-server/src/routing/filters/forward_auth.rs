@@ -126,7 +126,7 @@ impl ForwardAuth {
         for (name, template) in &self.request_headers {
             match template.expand(request).as_str() {
                 "" => headers.remove(name),
-                value => headers.insert(name, value.parse().ok()?),
+                value => headers.insert(name, HeaderValue::from_bytes(value.as_bytes()).ok()?),
             };
         }
         headers.remove(CONTENT_LENGTH);

@@ -73,7 +73,7 @@ impl PathChange {
             head.extensions.insert(EmptiedPath);
         }
         if let Some((name, value)) = header {
-            head.headers.insert(name, value.parse().ok()?);
+            head.headers.insert(name, http::HeaderValue::from_bytes(value.as_bytes()).ok()?);
         }
         Some(())
     }

@@ -155,7 +155,9 @@ fn denial_response(
         (status, _, AuthDenial::Response { location_prefix }) if !status.is_informational() => {
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
             let path = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
-            if let Some(location) = path.and_then(|path| format!("{location_prefix}{path}").parse().ok()) {
+            if let Some(location) = path
+                .and_then(|path| HeaderValue::from_bytes(format!("{location_prefix}{path}").as_bytes()).ok())
+            {
                 response.headers_mut().insert(LOCATION, location);
             }
             return Ok(response);

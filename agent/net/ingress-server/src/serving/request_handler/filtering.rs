@@ -95,7 +95,10 @@ impl RequestHandler {
                 }
             }
             RequestFilter::BasicAuth { auth, removes_credentials, user_header } => {
-                let user = self.signed_in_user(auth, &head.headers).await.and_then(|user| user.parse().ok());
+                let user = self
+                    .signed_in_user(auth, &head.headers)
+                    .await
+                    .and_then(|user| HeaderValue::from_bytes(user.as_bytes()).ok());
                 let user: HeaderValue = user.ok_or_else(|| Box::new(unauthorized_response(auth)))?;
                 if *removes_credentials {
                     head.headers.remove(AUTHORIZATION);

@@ -339,7 +339,7 @@ fn refusal(status: StatusCode) -> RouteAction {
 /// Returns `None` if the header has a wildcard or a variable, or belongs to the connection.
 fn parse_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
     let name: HeaderName = name.parse().ok().filter(|_| !name.contains('*') && !value.contains('$'))?;
-    let value = HeaderValue::from_str(&value.replace('\n', " ")).ok()?;
+    let value = HeaderValue::from_bytes(value.replace('\n', " ").as_bytes()).ok()?;
     (!is_connection_header(name.as_str())).then_some((name, value))
 }
 

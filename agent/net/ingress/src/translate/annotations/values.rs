@@ -57,7 +57,7 @@ pub(super) fn parse_path(value: &str) -> Result<String, AnnotationError> {
 }
 
 pub(super) fn parse_header_value(value: &str) -> Result<HeaderValue, AnnotationError> {
-    HeaderValue::from_str(value).map_err(|_| AnnotationError::invalid("printable text"))
+    HeaderValue::from_bytes(value.as_bytes()).map_err(|_| AnnotationError::invalid("printable text"))
 }
 
 pub(crate) fn parse_list(value: &str) -> impl Iterator<Item = &str> {
@@ -86,4 +86,15 @@ pub(super) fn common_networks(first: &[IpNet], second: &[IpNet]) -> Vec<IpNet> {
         .filter(|network| is_in(network, first) && is_in(network, second))
         .copied()
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_value_can_have_letters_beyond_ascii_but_no_line_break() {
+        assert_eq!(parse_header_value("/küche").ok().unwrap().as_bytes(), "/küche".as_bytes());
+        assert!(parse_header_value("a\r\nb").is_err());
+    }
 }

@@ -154,7 +154,7 @@ pub(super) fn apply_filters(
             }
             "URLRewrite" => {
                 let settings = filter.url_rewrite.clone().unwrap_or_default();
-                let host = settings.hostname.map(|host| HeaderValue::from_str(&host)).transpose();
+                let host = settings.hostname.map(|host| HeaderValue::from_bytes(host.as_bytes())).transpose();
                 policy.upstream_host = host.map_err(|_| FilterError::Hostname)?;
                 policy.rewrite =
                     settings.path.map(|modifier| translate_path_modifier(modifier, path)).transpose()?;
@@ -219,7 +219,7 @@ fn add_header_changes(
         |name: &String| name.parse::<HeaderName>().map_err(|_| FilterError::HeaderName(name.clone()));
     let parse_fields = |fields: &[HeaderField]| {
         let parse = |field: &HeaderField| -> Result<_, FilterError> {
-            let value = HeaderValue::from_str(&field.value)
+            let value = HeaderValue::from_bytes(field.value.as_bytes())
                 .map_err(|_| FilterError::HeaderValue { name: field.name.clone() })?;
             Ok((parse_name(&field.name)?, value))
         };

@@ -110,7 +110,7 @@ async fn send_request(url: &Url, headers: &[&HTTPHeader]) -> Result<HttpGetRespo
         .header("accept", "*/*")
         .header("host", authority);
     for header in headers.iter().filter(|header| !is_host_header(header)) {
-        request = request.header(&header.name, &header.value);
+        request = request.header(&header.name, header.value.as_bytes());
     }
     let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     let (request, host) = (request.uri(path).body(Empty::<Bytes>::new())?, host.trim_matches(['[', ']']));

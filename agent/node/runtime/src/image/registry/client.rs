@@ -173,7 +173,7 @@ impl RegistryClient {
             let range = format!("bytes={offset}-");
             headers.insert(
                 RANGE,
-                HeaderValue::from_str(&range).map_err(|e| RegistryError::unreadable(range, e))?,
+                HeaderValue::from_bytes(range.as_bytes()).map_err(|e| RegistryError::unreadable(range, e))?,
             );
         }
         self.send_with_retries(Method::GET, &format!("blobs/{digest}"), headers).await
@@ -307,7 +307,7 @@ impl RegistryClient {
                     .await?
             }
         };
-        let mut value = HeaderValue::from_str(&value).map_err(|_| {
+        let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| {
             RegistryError::Invalid(format!("the credentials for {host} contain invalid characters"))
         })?;
         value.set_sensitive(true);
@@ -467,7 +467,10 @@ mod tests {
     #[test]
     fn retry_after_accepts_seconds_and_dates() {
         let parse_delay = |text: &str| {
-            parse_retry_after(&HeaderMap::from_iter([(RETRY_AFTER, HeaderValue::from_str(text).unwrap())]))
+            parse_retry_after(&HeaderMap::from_iter([(
+                RETRY_AFTER,
+                HeaderValue::from_bytes(text.as_bytes()).unwrap(),
+            )]))
         };
         assert_eq!(parse_delay("120"), Some(Duration::from_secs(120)));
         assert_eq!(parse_delay("Wed, 21 Oct 2015 07:28:00 GMT"), Some(Duration::ZERO));
