@@ -111,7 +111,7 @@ impl TomlDocument {
     pub fn validate_settings(&self, is_time_zone: &dyn Fn(&str) -> bool) -> Result<(), SchemaError> {
         let problems = card_settings::parse_settings_table(&self.text, "settings", is_time_zone).problems;
         problems.into_iter().next().map_or(Ok(()), |problem| {
-            let card_settings::SettingsProblem { line, field, what: message } = problem;
+            let card_settings::SettingsProblem { line, field, what: message, .. } = problem;
             Err(SchemaError::Invalid { path: self.path.clone(), line, field, message })
         })
     }

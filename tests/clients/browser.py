@@ -43,7 +43,7 @@ class Tab:
             if "result" in response and (value := response["result"]["result"].get("value")):
                 return value
             if time.monotonic() > deadline:
-                sys.exit(f"no new page after {PAGE_TIMEOUT_SECONDS} s: {response}")
+                sys.exit(f"{expression} has no result after {PAGE_TIMEOUT_SECONDS} s: {response}")
             time.sleep(0.1)
 
 

@@ -206,6 +206,18 @@ fn log_on_the_status_page_needs_a_permission() {
     );
     assert!(headers.contains(" 303 ") && headers.contains("HttpOnly; SameSite=Strict; Secure"), "{headers}");
     check_sign_in_from_another_machine(&cluster, &token);
+
+    // The last lines outlive the pod, and need the same permission.
+    cluster.run(1, "kubectl delete pod talker");
+    for node in 1..=3 {
+        let read_page = |token: &str, text: &str| {
+            let command =
+                format!("{READ_PAGE}/workloads/page-logs/Pod/talker -H 'Authorization: Bearer {token}'");
+            wait_for_page(&cluster, node, &command, &["Completed", "exit code 0", text])
+        };
+        read_page(&token, "hello from the log");
+        assert!(!read_page(&create_token("guest"), "is forbidden").contains("hello from the log"));
+    }
 }
 
 /// The form is only shown over HTTPS, and leads to no other site.

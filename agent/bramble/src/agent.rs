@@ -12,6 +12,7 @@ mod range_change;
 pub(crate) mod runner;
 mod service_commands;
 mod settings_commands;
+mod setup_page;
 mod volume_access;
 
 use std::net::{IpAddr, SocketAddr};
@@ -47,6 +48,7 @@ use tokio::time::timeout;
 use crate::config::AgentConfig;
 use crate::node::running_node::{NodeSetup, NodeStartConfig, RunningNode};
 use crate::ports::listeners::NodeListeners;
+use crate::ports::setup_port::SetupPort;
 
 /// Where Helm and other clients look for a kubeconfig if root runs them.
 const ROOT_KUBECONFIG: &str = "/root/.kube/config";
@@ -70,6 +72,9 @@ pub struct NodeAgent {
     /// Notified when `kube-config data-disk` needs the pods and the agent to stop.
     data_release_request: Notify,
     status: RwLock<AgentStatus>,
+    /// Exists while the node is in no cluster.
+    setup_port: parking_lot::Mutex<Option<SetupPort>>,
+    cluster_files_deleted: Notify,
 }
 
 /// Whether the services of the node run now.
@@ -92,6 +97,8 @@ impl NodeAgent {
             restart_request: Arc::default(),
             data_release_request: Notify::new(),
             status: RwLock::default(),
+            setup_port: parking_lot::Mutex::default(),
+            cluster_files_deleted: Notify::new(),
         }
     }
 
@@ -269,7 +276,7 @@ impl NodeAgent {
             state = damaged_replica::replace_replica(&self.files, damage)?;
         }
         let new_node = loop {
-            let ports = NodeListeners::bind_all(&self.config)?;
+            let ports = self.bind_ports()?;
             match self.start_node(state, ports, None).await {
                 Ok(node) => break node,
                 Err(error) => state = damaged_replica::replace_damaged_replica(&self.files, error).await?,
@@ -285,6 +292,7 @@ impl NodeAgent {
         ports: NodeListeners,
         bootstrap: Option<ClusterBootstrap>,
     ) -> Result<RunningNode> {
+        *self.setup_port.lock() = None;
         self.files.activate_pending_store(state.member.id)?;
         self.remove_overlapping_network(&state).await;
         let node = NodeSetup {
@@ -356,7 +364,7 @@ impl NodeAgent {
         self.ensure_not_in_cluster()?;
         self.ensure_machine_is_suitable(progress).await?;
         let started_at = Instant::now();
-        let ports = NodeListeners::bind_all(&self.config)?;
+        let ports = self.bind_ports()?;
         let configured_address = options.address.or(self.config.address);
         node_address::wait_for_network(node_address::ROUTE_PROBE_ADDRESS, configured_address, progress).await;
         let address = node_address::own_address(configured_address).await?;
@@ -491,7 +499,7 @@ impl NodeAgent {
                 options.master
             ),
         };
-        let ports = NodeListeners::bind_all(&self.config)?;
+        let ports = self.bind_ports()?;
         node_address::wait_for_network(options.master, None, progress).await;
         if let Some(address) = options.address {
             node_address::validate_own_address(address).await?;

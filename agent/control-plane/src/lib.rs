@@ -85,6 +85,8 @@ pub struct ControlPlane {
     pub sites: watch::Receiver<SiteSnapshot>,
     pub api_server: apiserver::ApiServer,
     pub roster: MemberRoster,
+    /// Follows the heartbeats only while this node leads.
+    pub node_health: health::node_health::NodeHealth,
     /// Sends requests to the API on the current leader.
     pub client: NodeClient,
     /// Opens connections to the leader.

@@ -326,6 +326,7 @@ impl<'a> ControlPlaneStarter<'a> {
         key_status: watch::Receiver<Vec<String>>,
     ) -> ControlPlane {
         ControlPlane {
+            node_health: self.node_health,
             members: MemberClient {
                 own_name: self.state.member.name.clone(),
                 roster: self.roster.clone(),

@@ -1,5 +1,8 @@
 //! What the status page shows of applications, and its layout in Chromium with 10 and with 500 pods.
 
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
+
 use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::{Value, json};
 use tests::pods::apply_manifest;
@@ -102,6 +105,32 @@ fn status_page_shows_applications_and_stays_short() {
     check_layout(&cluster, 500, 4500);
 }
 
+#[test]
+#[ignore = "slow: hack/test --release"]
+fn status_page_stays_current_in_a_browser() {
+    let cluster = TestCluster::start("page-updates", "--nodes 3");
+    let addresses = [1, 2, 3].map(|node| cluster.node_address(node)).join(" ");
+    let root = tests::repository_root().display().to_string();
+    let name = cluster.cluster_name();
+    let line = format!(
+        "{root}/hack/node --name {name} lan /usr/bin/python3 -B {root}/tests/clients/page_updates.py {addresses}"
+    );
+    let mut script =
+        cluster.host_command(&line).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("bash");
+    let mut answers = script.stdin.take().expect("a pipe");
+    for request in BufReader::new(script.stdout.take().expect("a pipe")).lines() {
+        let (node, command): (usize, String) = serde_json::from_str(&request.expect("text")).expect("JSON");
+        let mut output = String::new();
+        if command.starts_with("--") {
+            cluster.run_node_actions(node, &command);
+        } else {
+            output = cluster.run(node, &command);
+        }
+        writeln!(answers, "{}", json!(output)).expect("the script reads");
+    }
+    assert!(script.wait().expect("a status").success(), "see the script's error above");
+}
+
 fn check_agent_log(cluster: &TestCluster) {
     cluster.run(
         1,
@@ -142,16 +171,17 @@ fn add_pending_pods(cluster: &TestCluster) {
 
 /// Leaves screenshots in `out/`.
 fn check_layout(cluster: &TestCluster, pods: usize, max_height: u64) {
-    const MAX_TRANSFERRED_BYTES: u64 = 30_000;
+    const MAX_TRANSFERRED_BYTES: u64 = 25_000;
     let root = tests::repository_root();
-    let paths = ["/", "/pods/default/database-0", "/nodes/node1", "/raft"];
+    let paths =
+        ["/", "/pods/default/database-0", "/workloads/default/StatefulSet/database", "/nodes/node1", "/raft"];
     let urls = paths.map(|path| format!("http://{}:8080{path}", cluster.node_address(2))).join(" ");
     let script = format!("{0}/tests/clients/page_layout.py {0}/out/page-{pods}", root.display());
     let output = cluster.run("lan", &format!("timeout 300 /usr/bin/python3 -B {script} {urls}"));
     let pages: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
     assert_eq!(pages.len(), 2 * paths.len(), "{output}");
     for (page, expected_text) in
-        pages.iter().zip(["data-database-0", "48Mi", "Uptime", "Committed"].iter().cycle())
+        pages.iter().zip(["data-database-0", "48Mi", "limit 48 MiB", "Uptime", "Committed"].iter().cycle())
     {
         let name = format!("{} on a {} with {pods} pods", page["url"], page["screen"]);
         assert!(page["text"].as_str().is_some_and(|text| text.contains(expected_text)), "{name}: {page}");

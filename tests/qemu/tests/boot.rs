@@ -181,13 +181,60 @@ fn new_system_has_no_open_ports_or_passwords() -> Result<()> {
     let listeners = guest.run_successfully("ss -Hltun", MINUTE)?;
     for line in listeners.lines() {
         let local = line.split_whitespace().nth(4).unwrap_or_default();
-        // Expected ports: mDNS, the DHCP clients, and the agent's port for requests of other nodes.
-        let is_expected_port = [":5353", ":68", ":546", ":6443"].iter().any(|port| local.ends_with(port));
+        // Expected ports: mDNS, the DHCP clients, the agent's port for requests of other nodes, and the node's page.
+        let is_expected_port =
+            [":5353", ":68", ":546", ":6443", ":8080"].iter().any(|port| local.ends_with(port));
         let is_loopback = local.starts_with("127.") || local.starts_with("[::1]");
         assert!(is_expected_port || is_loopback, "unexpected listener {line} in:\n{listeners}");
     }
     let shadow = guest.run_successfully("cut -d: -f2 /etc/shadow | sort -u", MINUTE)?;
     assert!(shadow.lines().all(|hash| hash.starts_with('*') || hash.starts_with('!')), "{shadow}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow: hack/test --release"]
+fn x86_card_shows_its_mistakes_and_later_the_time_of_a_power_cut() -> Result<()> {
+    const READ_PAGE: &str =
+        r"(exec 3<>/dev/tcp/10.0.2.15/8080 && printf 'GET / HTTP/1.0\r\n\r\n' >&3 && cat <&3)";
+    let mut guest = Guest::new("setup-page", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+    for (settings, name, mistake) in [
+        (
+            "hostname = \"node1\"\nrole = \"hunter2\n",
+            "bramble-",
+            "Line 2 of bramble.toml: the line is not valid TOML",
+        ),
+        ("hostname = \"node1\"\nrole = \"worker hunter2\"\n", "node1", "Line 2 of bramble.toml: role: "),
+    ] {
+        guest.card.write_boot_file("bramble.toml", settings.as_bytes())?;
+        guest.power_on()?;
+        guest.wait_for_shell()?;
+        let page = guest.wait_for_output(READ_PAGE, "<dd>10.0.2.15<", 3 * MINUTE)?;
+        assert!(
+            page.contains(&format!("<dd>{name}")) && page.contains(mistake) && !page.contains("hunter2"),
+            "{page}"
+        );
+        // The screen has logged in before the agent ran.
+        guest.wait_for_output("cat /dev/vcs1", "status page: http://10.0.2.15:8080/", 3 * MINUTE)?;
+        guest.start_shutdown()?;
+        guest.wait_until_off()?;
+    }
+    guest.card.write_boot_file("bramble.toml", b"hostname = \"node1\"\nrole = \"master\"\n")?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    guest.wait_for_output(READ_PAGE, "Nodes ready", 5 * MINUTE)?;
+    guest.wait_for_output("bash -lic true", "role: master", MINUTE)?;
+    guest.run_successfully("sync", MINUTE)?;
+    guest.power_off();
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    guest.wait_for_output(READ_PAGE, "Started after a power cut", 5 * MINUTE)?;
+    let info = guest.run_successfully("kube-config info --json", MINUTE)?;
+    let listed =
+        serde_json::from_str::<serde_json::Value>(&info)?["clusterProblems"]["history"][0]["time"].as_i64();
+    let boot_time: i64 =
+        guest.run_successfully("sed -n 's/^btime //p' /proc/stat", MINUTE)?.trim().parse()?;
+    assert!(listed.is_some_and(|time| time.abs_diff(boot_time) <= 10), "{boot_time}: {info}");
     Ok(())
 }
 

@@ -1,111 +1,173 @@
-// Replaces sections of the page when the node sends changes, and updates all ages every second.
+// Keeps a page current: requests it again, and changes only the parts that differ.
 'use strict';
 
-const live = document.getElementById('live');
-// Ages are relative to the node's clock, which may differ from the browser's.
-const clockOffset = Date.parse(document.body.dataset.now) - Date.now();
+const POLL_MS = 5000;
+// A tab in the background only shows its title.
+const HIDDEN_POLL_MS = 60000;
+// Limits the requests while the node signals one change after another.
+const MIN_POLL_MS = 1500;
+const REQUEST_TIMEOUT_MS = 10000;
+// A node that loses power closes no connection, so only the time tells that the page is out of date.
+const STALE_MS = 12000;
 
-function formatTwoUnits(first, firstUnit, second, secondUnit) {
-  return first + firstUnit + (second ? second + secondUnit : '');
+const root = document.documentElement;
+let updatedAt = Date.now(), requestedAt = Date.now();
+let hasFailed = false, isRequesting = false, hasChanged = false, changes = null;
+
+function formatTime(time, format) {
+  return new Date(time).toLocaleString('en', {month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', hourCycle: 'h23', ...format});
 }
 
-// Must give the same result as `format_duration_without_years` on the server.
-function formatAge(seconds) {
-  const minutes = Math.floor(seconds / 60), hours = Math.floor(seconds / 3600), days = Math.floor(seconds / 86400);
-  if (seconds <= 0) return '0s';
-  if (seconds < 120) return seconds + 's';
-  if (seconds < 600) return formatTwoUnits(minutes, 'm', seconds % 60, 's');
-  if (seconds < 10800) return minutes + 'm';
-  if (seconds < 28800) return formatTwoUnits(hours, 'h', minutes % 60, 'm');
-  if (seconds < 172800) return hours + 'h';
-  if (seconds < 691200) return formatTwoUnits(days, 'd', hours % 24, 'h');
-  return days + 'd';
+function showLocalTimes(page) {
+  for (const time of page.querySelectorAll('[data-time]')) time.textContent = formatTime(time.dataset.time);
 }
 
-function updateAges() {
-  const now = Date.now() + clockOffset;
-  for (const time of document.querySelectorAll('time[datetime]')) {
-    const timestamp = Date.parse(time.dateTime);
-    if (!Number.isNaN(timestamp)) time.textContent = formatAge(Math.floor((now - timestamp) / 1000));
+function setText(id, text) {
+  const element = document.getElementById(id);
+  if (element.textContent !== text) element.textContent = text;
+}
+
+function showFreshness() {
+  const isStale = hasFailed || Date.now() - updatedAt > STALE_MS;
+  root.classList.toggle('stale', isStale);
+  setText('live', isStale ? 'not live' : 'live');
+  const since = formatTime(updatedAt, {second: '2-digit'});
+  setText('stale', isStale ? `This page is out of date since ${since}. It updates when its node answers again.` : '');
+}
+
+// A selection inside a text, such as a log, stays on the same words.
+function updateText(node, text) {
+  const selection = getSelection(), isSelected = selection.anchorNode === node && selection.focusNode === node;
+  const [start, end] = [selection.anchorOffset, selection.focusOffset].sort((a, b) => a - b);
+  const words = isSelected ? node.data.slice(start, end) : '';
+  node.data = text;
+  const before = text.lastIndexOf(words, start), index = before < 0 ? text.indexOf(words) : before;
+  if (words && index >= 0) selection.setBaseAndExtent(node, index, node, index + words.length);
+}
+
+// Nodes with the same signature take each other's place, in their order. Only the first class tells what an element is.
+function signature(node) {
+  return `${node.nodeName} ${node.dataset?.key ?? (node.id || node.classList?.[0])}`;
+}
+
+// Moving a node clears its selection and its focus.
+function isInUse(node) {
+  return node.contains(document.activeElement) || getSelection().containsNode(node, true);
+}
+
+function updateChildren(parent, newParent) {
+  const candidates = Map.groupBy(parent.childNodes, signature);
+  const pairs = Array.from(newParent.childNodes, (next) => [candidates.get(signature(next))?.shift(), next]);
+  for (const unused of [...candidates.values()].flat()) unused.remove();
+  let place = parent.firstChild;
+  for (const [node, next] of pairs) {
+    if (node && node !== place && isInUse(node)) {
+      while (place.nextSibling !== node) parent.append(place.nextSibling);
+      parent.append(place);
+      place = node;
+    }
+    if (node === place) place = place.nextSibling;
+    else parent.insertBefore(node ?? next, place);
+    if (node) updateNode(node, next);
   }
 }
 
-function showLocalTimes() {
-  const format = {month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', hourCycle: 'h23'};
-  for (const time of document.querySelectorAll('[data-time]')) time.textContent = new Date(time.dataset.time).toLocaleString('en', format);
+function updateNode(node, next) {
+  if (node.matches?.('#live, #stale, noscript') || node.isEqualNode(next)) return;
+  if (node.nodeType !== Node.ELEMENT_NODE) return updateText(node, next.data);
+  // The user decides what is unfolded.
+  for (const name of new Set([...node.getAttributeNames(), ...next.getAttributeNames()].filter((name) => name !== 'open'))) {
+    const value = next.getAttribute(name);
+    if (value === null) node.removeAttribute(name);
+    else if (value !== node.getAttribute(name)) node.setAttribute(name, value);
+  }
+  updateChildren(node, next);
+}
+
+async function requestPage() {
+  [isRequesting, hasChanged, requestedAt] = [true, false, Date.now()];
+  try {
+    const response = await fetch(location.href, {headers: {Accept: 'text/html'}, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS)});
+    // The session has ended, and the page needs one.
+    if (response.redirected) return location.reload();
+    // This is safe: the server escapes all text from the cluster, and the Content-Security-Policy forbids inline scripts.
+    const page = new DOMParser().parseFromString(await response.text(), 'text/html');
+    if (!page.getElementById('live')) throw new Error('a proxy has answered instead of the node');
+    showLocalTimes(page);
+    document.title = page.title;
+    updateNode(document.body, page.body);
+    [updatedAt, hasFailed] = [Date.now(), false];
+  } catch {
+    hasFailed = true;
+  } finally {
+    isRequesting = false;
+  }
+}
+
+// The signals only make an update come sooner. A hidden tab closes its stream, because a browser has six connections to a node.
+function followChanges() {
+  if (document.hidden || hasFailed) {
+    changes?.close();
+    changes = null;
+  } else if (!changes) {
+    changes = new EventSource('/events');
+    changes.onmessage = () => hasChanged = true;
+  }
+}
+
+function tick() {
+  const interval = document.hidden ? HIDDEN_POLL_MS : hasChanged ? MIN_POLL_MS : POLL_MS;
+  if (!isRequesting && Math.abs(Date.now() - requestedAt) >= interval) requestPage().then(showFreshness);
+  followChanges();
+  showFreshness();
+}
+
+function pathOf(node) {
+  return node?.parentNode ? [...pathOf(node.parentNode), [...node.parentNode.childNodes].indexOf(node)] : [];
+}
+
+// Browsers load the page again for Back and Forward, because it may contain logs and must not be cached.
+function saveView() {
+  const {anchorNode, anchorOffset, focusNode, focusOffset} = getSelection();
+  sessionStorage[location.href] = JSON.stringify({
+    folds: Object.fromEntries(Array.from(document.querySelectorAll('details[data-key]'), (fold) => [fold.dataset.key, fold.open])),
+    selection: [pathOf(anchorNode), anchorOffset, pathOf(focusNode), focusOffset],
+    focus: pathOf(document.activeElement),
+    scrollY,
+  });
+}
+
+function restoreView(view) {
+  const nodeAt = (path) => path.reduce((node, index) => node?.childNodes[index], document);
+  for (const fold of document.querySelectorAll('details[data-key]')) fold.open = view.folds[fold.dataset.key] ?? fold.open;
+  scrollTo(0, view.scrollY);
+  nodeAt(view.focus)?.focus?.({preventScroll: true});
+  const [anchor, anchorOffset, focus, focusOffset] = view.selection;
+  try {
+    if (anchor.length) getSelection().setBaseAndExtent(nodeAt(anchor), anchorOffset, nodeAt(focus), focusOffset);
+  } catch {
+    // The selected text is no longer on the page.
+  }
 }
 
 // Browsers offer `navigator.clipboard` only over HTTPS.
 function copyCommand({target}) {
   if (!target.matches('.command button')) return;
   getSelection().selectAllChildren(target.previousElementSibling);
-  if (!document.execCommand('copy')) return;
-  target.textContent = 'Copied';
-  setTimeout(() => target.textContent = 'Copy', 2000);
+  if (document.execCommand('copy')) target.textContent = 'Copied';
 }
 
-function showConnectionState(state, text) {
-  if (live.className !== state) {
-    live.className = state;
-    live.textContent = text;
-  }
-}
-
-function replaceSection(id, html) {
-  const section = document.getElementById(id);
-  const isOpen = new Map(Array.from(section.querySelectorAll('details'), (details) => [details.dataset.key, details.open]));
-  // Keys are unique only within a section.
-  const focusedKey = section.contains(document.activeElement) ? document.activeElement.closest('details')?.dataset.key : null;
-  // This is safe: the server escapes all text from the cluster, and the Content-Security-Policy forbids
-  // inline scripts.
-  section.innerHTML = html;
-  for (const details of section.querySelectorAll('details')) {
-    details.open = isOpen.get(details.dataset.key) ?? details.open;
-    if (details.dataset.key === focusedKey) details.querySelector('summary').focus({preventScroll: true});
-  }
-  updateAges();
-  showLocalTimes();
-  const problemCount = document.getElementById('problem-count')?.textContent;
-  document.title = (problemCount ? `(${problemCount}) ` : '') + document.title.replace(/^\(\d+\) /, '');
-}
-
-// All viewers get the same events, without the messages that need a sign-in. A page with a filter or a session takes them
-// as a signal to request its own content again.
-let isReloadScheduled = false;
-function scheduleReload() {
-  if (isReloadScheduled) return;
-  isReloadScheduled = true;
-  setTimeout(async () => {
-    isReloadScheduled = false;
-    const response = await fetch(location.href).catch(() => null);
-    if (!response?.ok) return;
-    const page = new DOMParser().parseFromString(await response.text(), 'text/html');
-    document.body.toggleAttribute('data-signed-in', 'signedIn' in page.body.dataset);
-    for (const section of page.querySelectorAll('main > section')) replaceSection(section.id, section.innerHTML);
-  }, 2000);
-}
-
-function openEventStream() {
-  const source = new EventSource('/events');
-  source.onopen = () => showConnectionState('on', 'live');
-  source.onerror = () => {
-    if (source.readyState === EventSource.CLOSED) {
-      showConnectionState('off', 'not live; trying again');
-      setTimeout(openEventStream, 30000);
-    } else {
-      showConnectionState('off', 'no connection to this node');
-    }
-  };
-  const hasOwnContent = 'filtered' in document.body.dataset || 'signedIn' in document.body.dataset;
-  for (const {id, tagName} of document.querySelectorAll('#alerts, #headline, main > section')) {
-    const mustReload = hasOwnContent && tagName === 'SECTION';
-    source.addEventListener(id, (event) => mustReload ? scheduleReload() : replaceSection(id, event.data));
-  }
-}
-
-document.body.classList.add('scripted');
+root.classList.add('scripted');
+showLocalTimes(document);
 addEventListener('click', copyCommand);
-showLocalTimes();
-setInterval(updateAges, 1000);
-// The first events contain all sections again, which would delay the first paint.
-addEventListener('load', openEventStream);
+addEventListener('pagehide', saveView);
+// Otherwise the form would keep the filter with which the user has left the page.
+addEventListener('pageshow', () => document.querySelector('.filter')?.reset());
+addEventListener('load', () => {
+  setInterval(tick, 500);
+  document.addEventListener('visibilitychange', tick);
+  tick();
+});
+if (performance.getEntriesByType('navigation')[0]?.type !== 'navigate' && sessionStorage[location.href]) {
+  restoreView(JSON.parse(sessionStorage[location.href]));
+}

@@ -9,6 +9,7 @@ mod fake;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use machine_monitor::{EndedContainer, PodCounters, WorkloadKey};
 use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use serde_json::{Value, json};
 
@@ -74,6 +75,7 @@ fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bo
     pod["status"]["conditions"] =
         json!([{"type": "Ready", "status": if is_ready { "True" } else { "False" }}]);
     api.put_object("pods", pod);
+    add_history(api, application, is_crashing);
     put("deployments", json!({"status": {"readyReplicas": u8::from(is_ready)}}));
     let cluster_ip = format!("10.0.0.{}", name.len() + 30);
     put(
@@ -89,6 +91,30 @@ fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bo
             json!({"spec": {"defaultBackend": backend, "rules": [{"host": host}], "tls": [{}]}}),
         );
     }
+}
+
+fn add_history(api: &FakeApi, application: &SampleApplication, is_crashing: bool) {
+    let SampleApplication { namespace, name, node, .. } = *application;
+    let (workload, monitor) =
+        (WorkloadKey::new("Deployment", namespace, name), api.machines.borrow().workloads.clone());
+    for minute in 0..1440 {
+        let mebibytes = if is_crashing { 60 + minute % 400 / 2 } else { 90 + minute % 97 / 3 };
+        let (workload, memory_bytes, memory_limit_bytes) =
+            (workload.clone(), mebibytes << 20, Some(256 << 20));
+        monitor.add_counters(&[PodCounters {
+            workload,
+            memory_bytes,
+            memory_limit_bytes,
+            ..PodCounters::default()
+        }]);
+    }
+    let (reason, exit_code) = if is_crashing { ("OOMKilled", 137) } else { ("Completed", 0) };
+    let [id, node, pod, name, reason] =
+        [name, node, &format!("{name}-5d4f9-x7k2p"), name, reason].map(str::to_owned);
+    let finished_at = Timestamp::now().as_second() - 900;
+    let container =
+        EndedContainer { id, node, pod, name, reason, exit_code, finished_at, last_lines: String::new() };
+    monitor.add_ended_container(&workload, container);
 }
 
 fn add_copied_volume(api: &FakeApi, application: &SampleApplication, copy_node: &str, used_bytes: u64) {

@@ -16,12 +16,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::raft_status::RaftStatus;
+use machine_monitor::WorkloadKey;
 use problem_ledger::LedgerReport;
 use problems::cluster_cache::{ApiOutage, ClusterCache, RowCache};
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use problems::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use problems::{EventIndex, MAX_PROBLEMS, build_problem_list, explain_pod};
+use problems::{EventIndex, MAX_PROBLEMS, ObjectKey, build_problem_list, explain_pod};
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
@@ -36,8 +37,8 @@ use private_text::TextRedactor;
 use problem_rows::{FailingObjects, ProblemCounts, ProblemGroup, ProblemRow, collect_problem_rows};
 pub(crate) use sites::has_site_with_host;
 use sites::{SiteLink, collect_sites};
-pub(crate) use workloads::UNFOLDED_WORKLOADS;
-use workloads::{WorkloadSummary, collect_workloads};
+use workloads::collect_workloads;
+pub(crate) use workloads::{UNFOLDED_WORKLOADS, WorkloadSummary};
 
 pub(crate) const MAX_ROWS: usize = 500;
 pub(crate) const MAX_EVENTS: usize = 50;
@@ -59,8 +60,14 @@ pub(crate) struct DashboardStatus {
     pub(crate) problems: LimitedRows<ProblemRow>,
     #[serde(skip)]
     pub(crate) problem_counts: ProblemCounts,
+    /// The problems that need attention, and that the filter has removed.
+    #[serde(skip)]
+    pub(crate) hidden_problem_count: usize,
     pub(crate) history: LimitedRows<HistoryRow>,
     pub(crate) machines: Vec<MachineSummary>,
+    /// The nodes that have sent no report.
+    #[serde(skip)]
+    silent_nodes: BTreeSet<String>,
     pub(crate) nodes: LimitedRows<NodeRow>,
     pub(crate) workloads: LimitedRows<WorkloadSummary>,
     pub(crate) pods: LimitedRows<PodRow>,
@@ -210,8 +217,8 @@ impl DashboardStatus {
         let all_pods: Vec<Cow<'_, PodRow>> =
             cache.pods.rows().map(|pod| cache.correct_pod_status(pod)).collect();
         let all_pods: Vec<&PodRow> = all_pods.iter().map(|pod| &**pod).collect();
-        let mut pods =
-            LimitedRows::cloned(all_pods.iter().copied().filter(|pod| filter.matches_pod(pod)), MAX_ROWS);
+        let is_selected = |pod: &&PodRow| filter.matches_pod(pod) && filter.matches_workload_of(pod, cache);
+        let mut pods = LimitedRows::cloned(all_pods.iter().copied().filter(is_selected), MAX_ROWS);
         for pod in &mut pods.rows {
             pod.problem = explain_pod(pod, cache, &events);
             pod.usage = machines.pod_usage(pod);
@@ -221,7 +228,8 @@ impl DashboardStatus {
         let failing = FailingObjects::new(&problems);
         let sites = collect_sites(cache, machines, &failing, filter);
         let workloads = collect_workloads(cache, machines, &failing, &all_pods, &pods.rows, filter);
-        problems.retain(|row| filter.matches_problem(&row.problem, cache));
+        let hidden_problems =
+            Vec::from_iter(problems.extract_if(.., |row| !filter.matches_problem(&row.problem, cache)));
         let raft = sanitize_raft_status(raft);
         let mut status = Self {
             headline: ClusterSummary {
@@ -232,13 +240,15 @@ impl DashboardStatus {
                 are_nodes_known: cache.nodes.was_listed(),
                 are_pods_known: cache.pods.was_listed(),
                 leader: raft.leader.clone(),
-                copies: CopiedData::new(cache, machines, list.restore_proved_at),
+                copies: CopiedData::new(cache, machines, ledger),
                 disk_error: raft.disk_error.clone(),
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
             sites: LimitedRows::truncated(sites, MAX_SITES),
             problem_counts: ProblemCounts::new(&problems),
+            hidden_problem_count: ProblemCounts::new(&hidden_problems).needing_attention(),
+            silent_nodes: machines.silent_nodes().clone(),
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
             history: LimitedRows::truncated(list.history.iter().map(HistoryRow::new).collect(), MAX_ROWS),
             machines: machines.machines().cloned().collect(),
@@ -262,6 +272,9 @@ impl DashboardStatus {
         };
         redactor.redact_status(&mut status, machines);
         status.missing_permissions = redactor.missing_permissions;
+        // Only now do the entries lack the versions that a search must not reveal.
+        status.history.rows.retain(|entry| filter.matches("", [&entry.summary, &entry.kind.to_string()]));
+        status.history.total = status.history.rows.len();
         status
     }
 
@@ -271,6 +284,15 @@ impl DashboardStatus {
 
     pub(crate) fn urgent_problems(&self) -> Vec<&ProblemRow> {
         self.problems_in(ProblemGroup::NeedsAttention)
+    }
+
+    pub(crate) fn problems_of(&self, key: &WorkloadKey) -> Vec<&ProblemRow> {
+        let object = ObjectKey::new(&key.kind, &key.namespace, &key.name);
+        self.problems.rows.iter().filter(|row| row.problem.affected.contains(&object)).collect()
+    }
+
+    pub(crate) fn is_node_off(&self, name: &str) -> bool {
+        self.silent_nodes.contains(name)
     }
 
     /// Returns the other groups that have a problem, with their titles.
@@ -315,7 +337,7 @@ fn selectable_namespaces(cache: &ClusterCache, filter: &RowFilter) -> Vec<String
 }
 
 /// Sanitizes the node names, because a joining node chooses its own name.
-pub(crate) fn sanitize_raft_status(raft: &RaftStatus) -> RaftStatus {
+fn sanitize_raft_status(raft: &RaftStatus) -> RaftStatus {
     let names = |names: &[String]| names.iter().take(MAX_ROWS).map(|name| sanitize_name(name)).collect();
     RaftStatus {
         leader: raft.leader.as_deref().map(sanitize_name),

@@ -2,7 +2,7 @@
 
 pub(crate) mod compression;
 pub(crate) mod event_stream;
-mod host_names;
+pub(crate) mod host_names;
 pub(crate) mod list_permission;
 pub(crate) mod sessions;
 pub(crate) mod sign_in;
@@ -12,22 +12,22 @@ pub(crate) mod text_access;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Query, Request, State};
+use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use http::{HeaderValue, Method, StatusCode, header};
-use jiff::Timestamp;
+use http::{HeaderValue, Method, StatusCode, Uri, header};
 use prometheus_text::MetricsText;
 use tokio::sync::Semaphore;
 
 use crate::data::monitoring::MonitoringClient;
 use crate::data::page_data::PageData;
 use crate::filter::RowFilter;
-use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect};
-use crate::pages::render::{PageTemplate, RaftPageTemplate};
-use crate::pages::{certificates_page, login_page, node_page, pod_page, render};
-use crate::status::sanitize_raft_status;
+use crate::pages::frame::sign_in_path;
+use crate::pages::handler::{HandlerState, UserToken, accepts_html, not_found, redirect};
+use crate::pages::{
+    certificates_page, error_page, login_page, node_page, overview_page, pod_page, workload_page,
+};
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::{RequiredPermission, TokenClient, TokenError};
 use crate::{AppendMetrics, DashboardConfig, metrics};
@@ -54,11 +54,12 @@ pub(crate) fn build_router(
         append_component_metrics,
     };
     let pages = Router::new()
-        .route("/", get(get_page))
+        .route("/", get(overview_page::get_overview))
         .route("/nodes/{name}", get(node_page::get_node_page))
         .route("/certificates", get(certificates_page::get_certificates_page))
-        .route("/raft", get(get_raft_page))
+        .route("/raft", get(overview_page::get_raft_page))
         .route("/pods/{namespace}/{name}", get(pod_page::get_pod_page))
+        .route("/workloads/{namespace}/{kind}/{name}", get(workload_page::get_workload_page))
         .route("/api/status", get(get_status))
         .route("/events", get(get_events))
         .route("/metrics", get(get_metrics))
@@ -71,13 +72,13 @@ pub(crate) fn build_router(
         .route("/home-ca.pem", get(certificates_page::get_home_ca_pem))
         .route("/login", get(login_page::get_login_page).post(login_page::sign_in))
         .route("/login/{code}", get(login_page::follow_link))
-        .route("/logout", post(login_page::sign_out))
-        .route("/style.css", get(|| asset_response("text/css; charset=utf-8", render::STYLE_SHEET)))
-        .route("/live.js", get(|| asset_response("text/javascript; charset=utf-8", render::LIVE_SCRIPT)))
-        .route("/icon.svg", get(|| asset_response("image/svg+xml", render::ICON)));
+        .route("/logout", post(login_page::sign_out));
+    let get_asset =
+        async |uri: Uri| find_asset(uri.path()).unwrap_or_else(|| not_found("This page does not exist.\n"));
     pages
         .merge(public_pages)
-        .fallback(|| async { not_found("page not found\n") })
+        .fallback(get_asset)
+        .layer(from_fn_with_state(state.clone(), error_page::render_errors))
         .layer(from_fn(compression::compress_response))
         .layer(from_fn(enforce_read_only))
         .with_state(state)
@@ -87,14 +88,19 @@ pub(crate) fn build_router(
 /// changes nothing but the user's session.
 async fn enforce_read_only(request: Request, next: Next) -> Response {
     let is_sign_in = matches!(request.uri().path(), "/login" | "/logout");
-    let mut response = match *request.method() {
+    add_security_headers(match *request.method() {
         Method::GET | Method::HEAD => next.run(request).await,
         Method::POST if is_sign_in => next.run(request).await,
-        _ => {
-            let allow = [(header::ALLOW, "GET, HEAD")];
-            (StatusCode::METHOD_NOT_ALLOWED, allow, "the status pages are read-only\n").into_response()
-        }
-    };
+        _ => refuse_method(),
+    })
+}
+
+pub(crate) fn refuse_method() -> Response {
+    (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET, HEAD")], "the status pages are read-only\n")
+        .into_response()
+}
+
+pub(crate) fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -128,8 +134,7 @@ async fn require_permission(
         Ok(true) => next.run(request).await,
         Err(TokenError::ApiUnavailable) => {
             let retry = [(header::RETRY_AFTER, "5")];
-            (StatusCode::SERVICE_UNAVAILABLE, retry, "the API cannot check your token now: try again\n")
-                .into_response()
+            (StatusCode::SERVICE_UNAVAILABLE, retry, "The API cannot check your token now.\n").into_response()
         }
         Ok(false) | Err(_) => sign_in_response(&request),
     }
@@ -137,33 +142,12 @@ async fn require_permission(
 
 /// Sends browsers to the sign-in. Other clients get HTTP 401.
 fn sign_in_response(request: &Request) -> Response {
-    let accept = request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    if accept.is_some_and(|media_types| media_types.contains("text/html")) {
-        // Names of objects need no encoding in a query.
-        return redirect(&format!("/login?next={}", request.uri().path()), None);
+    if accepts_html(request.headers()) {
+        return redirect(&sign_in_path(request.uri()), None);
     }
     let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
     let message = "send the token of a user who may list all pods, with https:// at this port\n";
     (StatusCode::UNAUTHORIZED, challenge, message).into_response()
-}
-
-async fn get_page(
-    State(state): State<HandlerState>,
-    Query(filter): Query<RowFilter>,
-    UserToken(token): UserToken,
-) -> Response {
-    let view = state.status_for_user(filter.sanitized(), token.as_deref()).await;
-    html_response(&PageTemplate {
-        config: &state.config,
-        view: &view,
-        now: Timestamp::now(),
-        is_signed_in: token.is_some(),
-    })
-}
-
-async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
-    let raft = sanitize_raft_status(&state.page_data.raft_status());
-    html_response(&RaftPageTemplate { config: &state.config, raft, is_signed_in: token.is_some() })
 }
 
 async fn get_status(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
@@ -199,6 +183,12 @@ async fn get_metrics(State(state): State<HandlerState>, UserToken(token): UserTo
     ([(header::CONTENT_TYPE, MetricsText::CONTENT_TYPE)], text.into_string()).into_response()
 }
 
-async fn asset_response(media_type: &'static str, text: &'static str) -> Response {
-    ([(header::CONTENT_TYPE, media_type)], text).into_response()
+pub(crate) fn find_asset(path: &str) -> Option<Response> {
+    let (media_type, text) = match path {
+        "/style.css" => ("text/css; charset=utf-8", include_str!("../assets/style.css")),
+        "/live.js" => ("text/javascript; charset=utf-8", include_str!("../assets/live.js")),
+        "/icon.svg" => ("image/svg+xml", include_str!("../assets/icon.svg")),
+        _ => return None,
+    };
+    Some(([(header::CONTENT_TYPE, media_type)], text).into_response())
 }

@@ -206,7 +206,11 @@ enum KubeConfigCommand {
         exclude: Vec<String>,
     },
     /// Show this node's role, leader and problems.
-    Info,
+    Info {
+        /// Print only the address, the role, the number of problems and the link to the status page.
+        #[arg(long, conflicts_with = "json")]
+        brief: bool,
+    },
     /// Look for common problems of this machine and its network, and say how to solve them.
     Check(check::CheckArgs),
     /// Save logs and the state of this node for a report of a problem, without Secrets, tokens, keys and passwords.
@@ -229,7 +233,7 @@ impl KubeConfigCommand {
     fn needs_root(&self) -> bool {
         match self {
             Self::Check(args) => args.needs_root(),
-            Self::Info | Self::Completion { .. } | Self::Complete { .. } => false,
+            Self::Info { .. } | Self::Completion { .. } | Self::Complete { .. } => false,
             _ => true,
         }
     }
@@ -423,7 +427,8 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::Healthy { wait, exclude } => {
             healthy::wait_until_healthy(socket, *wait, exclude).await?
         }
-        KubeConfigCommand::Info => info::print_info(socket, json).await?,
+        KubeConfigCommand::Info { brief: true } => info::print_brief_info(socket).await,
+        KubeConfigCommand::Info { brief: false } => info::print_info(socket, json).await?,
         KubeConfigCommand::Check(args) => {
             return check::run(args, socket, json, functions.check_manifests).await;
         }

@@ -4,7 +4,9 @@
 //! `kube-config info | head -3`. Here the command continues, and its exit code says whether its work succeeded.
 
 use std::fmt::Arguments;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
+
+use anstyle::AnsiColor;
 
 macro_rules! print {
     ($($text:tt)*) => {
@@ -40,6 +42,14 @@ pub(crate) mod json;
 pub(crate) mod problems;
 pub(crate) mod progress_printer;
 pub(crate) mod table;
+
+/// Colours a text for the standard output, if that is a terminal whose user has not turned colours off.
+pub(crate) fn paint(text: &str, color: AnsiColor) -> String {
+    let is_off = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+        || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
+    let style = color.on_default();
+    if is_off || !io::stdout().is_terminal() { text.to_owned() } else { format!("{style}{text}{style:#}") }
+}
 
 /// Ends the program if the output cannot be written for another reason, such as a full disk.
 pub(crate) fn write_to_stdout(text: Arguments<'_>) {

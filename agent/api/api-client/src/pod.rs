@@ -52,6 +52,13 @@ pub fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.as_ref()?.iter().find(|owner| owner.controller == Some(true))
 }
 
+/// A Deployment names its ReplicaSets after itself and the label `pod-template-hash`.
+pub fn deployment_name(pod: &Pod) -> Option<&str> {
+    let owner = controller_of(&pod.metadata).filter(|owner| owner.kind == "ReplicaSet")?;
+    let hash = pod.metadata.labels.as_ref()?.get("pod-template-hash")?;
+    owner.name.strip_suffix(hash.as_str())?.strip_suffix('-')
+}
+
 /// Returns how often the pod's containers have been restarted, without its init containers.
 pub fn container_restarts(pod: &Pod) -> i32 {
     let statuses =

@@ -28,7 +28,6 @@ use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
 use crate::maintenance::backups::{node_data_sources, restic_host};
-use crate::ports::listeners::NodeListeners;
 
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
@@ -197,7 +196,7 @@ impl NodeAgent {
             force || !is_cluster_running(members, backup.manifest.incarnation).await,
             "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. {advice}"
         );
-        let ports = NodeListeners::bind_all(&self.config)?;
+        let ports = self.bind_ports()?;
         self.delete_cluster_files()?;
         if let Some(nightly) = nightly_backup {
             let (host, sources) =

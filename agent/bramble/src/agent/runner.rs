@@ -58,6 +58,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
         () = agent.follow_registry_settings() => {}
         () = agent.restart_for_changed_settings() => {}
         () = agent.keep_node_running() => {}
+        () = agent.keep_setup_page() => {}
         () = notify_systemd_watchdog() => {}
         result = process::wait_for_stop_signal() => result?,
     }

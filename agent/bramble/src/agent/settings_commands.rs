@@ -88,6 +88,7 @@ impl NodeAgent {
 
     pub(super) fn delete_cluster_files(&self) -> Result<()> {
         self.files.delete_cluster_files()?;
+        self.cluster_files_deleted.notify_one();
         self.settings.forget().context("cannot delete the saved settings of the cluster")
     }
 

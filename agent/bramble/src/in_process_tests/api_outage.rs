@@ -67,6 +67,14 @@ impl problem_finder::UsageSource for NoMachines {
         None
     }
 
+    async fn fetch_workload_history(
+        &self,
+        _: &str,
+        _: &machine_monitor::WorkloadKey,
+    ) -> Option<Option<machine_monitor::WorkloadHistory>> {
+        None
+    }
+
     async fn query_monitoring(&self, _: std::net::SocketAddr, _: &str) -> Option<Vec<u8>> {
         None
     }

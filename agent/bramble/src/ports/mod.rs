@@ -3,6 +3,7 @@
 pub(crate) mod kubelet_port;
 pub(crate) mod listeners;
 pub(crate) mod machine_reports;
+pub mod setup_port;
 pub(crate) mod status_certificates;
 pub(crate) mod status_pages;
 pub(crate) mod status_port;

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use axum::body::Body;
@@ -14,10 +14,11 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::peers::member_client::MemberClient;
 use http::{Request, header};
-use kubelet::{Kubelet, WorkloadName};
+use kubelet::{Kubelet, MountedClaimName};
 use local_volumes::VolumeCopyService;
-use machine_monitor::{PodCounters, PodMonitor, PodUsageHistory, SAMPLE_INTERVAL};
+use machine_monitor::{PodMonitor, PodUsageHistory, SAMPLE_INTERVAL, WorkloadHistory, WorkloadKey};
 use problem_finder::UsageSource;
+use problems::text::encode_url_component;
 use problems::usage::{MountedClaimUsage, NodeUsageReport};
 use serde::de::DeserializeOwned;
 use tcp_connections::{HttpResponseLimits, fetch_http_response};
@@ -26,6 +27,7 @@ use volume_rules::StoredVolume;
 
 /// The path on the kubelet's port. `/NAMESPACE/POD` below it has the history of a pod.
 const USAGE_REPORT_PATH: &str = "/machine/usage";
+const WORKLOADS_PATH: &str = "/machine/workloads";
 /// A series of two weeks has about 6 KB.
 const MAX_MONITORING_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -43,20 +45,9 @@ pub struct KubeletStatistics {
 }
 
 impl KubeletStatistics {
-    async fn read_pod_counters(&self) -> Vec<PodCounters> {
-        let pods = self.kubelet.read_pod_usage().await.into_iter();
-        let counters = pods.map(|(WorkloadName { namespace, name }, usage)| PodCounters {
-            namespace,
-            name,
-            cpu_seconds: Duration::from_nanos(usage.cpu_nanos).as_secs_f64(),
-            memory_bytes: usage.working_set_bytes,
-        });
-        counters.collect()
-    }
-
     async fn read_mounted_claims(&self) -> Vec<MountedClaimUsage> {
         let claims = self.kubelet.read_claim_usage().await.into_iter();
-        let usages = claims.filter_map(|(WorkloadName { namespace, name }, usage)| {
+        let usages = claims.filter_map(|(MountedClaimName { namespace, name }, usage)| {
             Some(MountedClaimUsage { namespace, name, used_bytes: usage.bytes?.used.try_into().ok()? })
         });
         usages.collect()
@@ -74,7 +65,9 @@ impl OwnUsageReport {
         let kubelet = self.kubelet.get_or_init(|| kubelet);
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
-            self.pods.add_counters(kubelet.read_pod_counters().await, Instant::now());
+            let counters = kubelet.kubelet.read_pod_counters().await;
+            kubelet.kubelet.workload_monitor().add_counters(&counters);
+            self.pods.add_counters(counters, Instant::now());
         }
     }
 
@@ -87,13 +80,21 @@ impl OwnUsageReport {
         report
     }
 
+    fn find_workload_history(&self, key: &WorkloadKey) -> Option<WorkloadHistory> {
+        self.kubelet.get()?.kubelet.workload_monitor().find_history(key)
+    }
+
     /// The routes for other nodes.
     pub fn into_router(self) -> Router {
         let get_report = |State(this): State<Self>| async move { Json(this.read().await) };
         let get_history = |State(this): State<Self>, Path((namespace, pod)): Path<(String, String)>| async move {
             Json(this.pods.pod_history(&namespace, &pod))
         };
+        let get_workload = |State(this): State<Self>, Path(key): Path<WorkloadKey>| async move {
+            Json(this.find_workload_history(&key))
+        };
         Router::new()
+            .route(&format!("{WORKLOADS_PATH}/{{namespace}}/{{kind}}/{{name}}"), get(get_workload))
             .route(USAGE_REPORT_PATH, get(get_report))
             .route(&format!("{USAGE_REPORT_PATH}/{{namespace}}/{{pod}}"), get(get_history))
             .with_state(self)
@@ -137,6 +138,18 @@ impl UsageSource for UsageReportCollector {
         }
         // The names of namespaces and pods need no percent-encoding in a URL.
         self.request(node_name, &format!("{USAGE_REPORT_PATH}/{namespace}/{pod}")).await
+    }
+
+    async fn fetch_workload_history(
+        &self,
+        node_name: &str,
+        key: &WorkloadKey,
+    ) -> Option<Option<WorkloadHistory>> {
+        if node_name == self.nodes.own_name {
+            return Some(self.own_report.find_workload_history(key));
+        }
+        let segments = [&key.namespace, &key.kind, &key.name].map(|text| encode_url_component(text));
+        self.request(node_name, &format!("{WORKLOADS_PATH}/{}", segments.join("/"))).await
     }
 
     async fn query_monitoring(&self, address: SocketAddr, path_and_query: &str) -> Option<Vec<u8>> {

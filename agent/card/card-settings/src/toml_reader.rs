@@ -3,6 +3,7 @@
 //!
 //! The crate `toml` parses the text. Its support for `serde` is not used, because it reports only one problem.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -25,6 +26,9 @@ pub struct SettingsProblem {
     pub field: String,
     /// What is wrong, and what to write instead.
     pub what: String,
+    /// The same without any text from the file, because a secret can be in the wrong place.
+    #[serde(skip)]
+    pub public_text: String,
 }
 
 impl std::fmt::Display for SettingsProblem {
@@ -89,19 +93,32 @@ impl<'t> Diagnostics<'t> {
                 Some(first) => format!("{first} is a typographic character: write plain quotes and spaces"),
                 None => error.message().replace('\n', "; "),
             };
-            diagnostics.report_at(&span, "", message);
+            let public_text = "the line is not valid TOML: check its quotes and brackets";
+            diagnostics.add_problem(&span, "", message, public_text.to_owned());
         }
         (diagnostics, table)
     }
 
-    fn report_at(&mut self, span: &Range<usize>, field: &str, message: impl Into<String>) {
+    fn add_problem(&mut self, span: &Range<usize>, field: &str, what: String, public_text: String) {
         let before = self.text.get(..span.start).unwrap_or(self.text);
         let line = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
-        self.problems.push(SettingsProblem { line, field: field.to_owned(), what: message.into() });
+        self.problems.push(SettingsProblem { line, field: field.to_owned(), what, public_text });
     }
 
-    pub fn report<T>(&mut self, value: &SettingValue<T>, message: impl Into<String>) {
-        self.report_at(&value.span, &value.field, message);
+    /// Only a constant message becomes public, because a formatted message can quote the value.
+    fn report_at(&mut self, span: &Range<usize>, field: &str, message: Cow<'static, str>) {
+        let explanation =
+            if let Cow::Borrowed(text) = message { text } else { "has a value that is not valid" };
+        self.add_problem(
+            span,
+            field,
+            message.into_owned(),
+            format!("{}: {explanation}", public_field(field)),
+        );
+    }
+
+    pub fn report<T>(&mut self, value: &SettingValue<T>, message: impl Into<Cow<'static, str>>) {
+        self.report_at(&value.span, &value.field, message.into());
     }
 
     pub fn into_parsed_settings(self, settings: CardNodeSettings) -> ParsedSettings {
@@ -158,11 +175,9 @@ impl<'a, 't> TableReader<'a, 't> {
         match read(value.get_ref()) {
             Some(value) => Some(SettingValue { value, span, field }),
             None => {
-                diagnostics.report_at(
-                    &span,
-                    &field,
-                    format!("must be {expected_type}, not {}", value.get_ref().type_str()),
-                );
+                let message = format!("must be {expected_type}, not {}", value.get_ref().type_str());
+                let public_text = format!("{}: {message}", public_field(&field));
+                diagnostics.add_problem(&span, &field, message, public_text);
                 None
             }
         }
@@ -293,8 +308,8 @@ impl<'a, 't> TableReader<'a, 't> {
         })
     }
 
-    pub fn report_missing_key(&self, diagnostics: &mut Diagnostics<'_>, key: &str, message: &str) {
-        diagnostics.report_at(&self.header_span, &self.full_key(key), message);
+    pub fn report_missing_key(&self, diagnostics: &mut Diagnostics<'_>, key: &str, message: &'static str) {
+        diagnostics.report_at(&self.header_span, &self.full_key(key), message.into());
     }
 
     /// Reports the keys of this table that were not read.
@@ -303,9 +318,15 @@ impl<'a, 't> TableReader<'a, 't> {
             self.keys().filter(|key| !self.known_keys.contains(&key.value.as_str())).collect();
         for key in unknown_keys {
             let message = format!("is not a valid key; valid keys: {}", self.known_keys.join(", "));
-            diagnostics.report(&key, message);
+            let public_text = format!("the name {message}");
+            diagnostics.add_problem(&key.span, &key.field, message, public_text);
         }
     }
+}
+
+/// Leaves out the keys that the user chooses.
+fn public_field(field: &str) -> &str {
+    ["labels", "registries"].into_iter().find(|table| field.starts_with(table)).unwrap_or(field)
 }
 
 /// Replaces each secret in the text by an empty string and spaces. The length stays the same, so that the
@@ -326,7 +347,7 @@ pub fn blank_secrets(text: &str, secret_spans: &[Range<usize>]) -> String {
 pub(crate) fn reject_value<T, U>(
     diagnostics: &mut Diagnostics<'_>,
     value: &SettingValue<T>,
-    message: impl Into<String>,
+    message: impl Into<Cow<'static, str>>,
 ) -> Option<U> {
     diagnostics.report(value, message);
     None

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disk_space::{SpaceForecast, SpaceLevel, SpaceShortage};
-use kubelet::{Kubelet, WorkloadName};
+use kubelet::{Kubelet, MountedClaimName};
 use problem_kinds::{
     FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, RemedyCommand,
     UpdateImpact, problem_clock_speed, scale_problem_delay,
@@ -33,7 +33,7 @@ pub async fn report_disk_space(node: String, data_dir: PathBuf, registry: FaultR
 /// Reports the mounted local volumes that have a size limit or another disk. Runs until the future is dropped.
 pub async fn report_volume_space(kubelet: Arc<Kubelet>, data_dir: PathBuf, registry: FaultRegistry) {
     let reporter = registry.add_reporter(CHECK_INTERVAL * 3 / 2).judging(&[ProblemKind::VolumeFillsUp]);
-    let (mut forecasts, start) = (BTreeMap::<WorkloadName, SpaceForecast>::new(), Instant::now());
+    let (mut forecasts, start) = (BTreeMap::<MountedClaimName, SpaceForecast>::new(), Instant::now());
     loop {
         tokio::time::sleep(scale_problem_delay(CHECK_INTERVAL)).await;
         let (mut earlier_forecasts, mut faults) = (std::mem::take(&mut forecasts), Vec::new());
@@ -130,7 +130,7 @@ impl VolumeSpace {
 
     fn describe(
         &self,
-        WorkloadName { namespace, name }: &WorkloadName,
+        MountedClaimName { namespace, name }: &MountedClaimName,
         shortage: SpaceShortage,
     ) -> ObjectFault {
         const KIND: &str = "PersistentVolumeClaim";

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_socket::ProblemList;
+use agent_socket::{NodeOverview, ProblemList};
 use jiff::Timestamp;
+use machine_monitor::UsageSample;
 use problem_kinds::{ObjectFault, ProblemKind};
 use problem_ledger::{ClusterFact, LedgerReport};
+use problems::cluster_cache::ClusterCache;
 use problems::machines::{MachineCache, MachineSummary};
 use problems::rows::EventRow;
 use problems::text::sanitize_name;
@@ -42,13 +44,14 @@ impl ProblemFinder {
     /// is off. The watches continue for 75 s, so a caller that asks more often causes no new lists.
     pub async fn list(&self) -> ProblemList {
         let _viewer = self.watcher.register_viewer();
-        self.list_with_timeout(REPORT_TIMEOUT).await
+        self.list_with_timeout(REPORT_TIMEOUT).await.0
     }
 
     /// Lists the problems for a user who waits. A node counts as silent sooner, and the watches stop sooner.
     pub async fn list_quickly(&self) -> ProblemList {
         let viewer = self.watcher.register_viewer();
-        let list = self.list_with_timeout(QUICK_REPORT_TIMEOUT).await;
+        let (mut list, machines) = self.list_with_timeout(QUICK_REPORT_TIMEOUT).await;
+        list.nodes = describe_nodes(&self.watcher.cache(), &machines);
         // If the lists take longer than one call waits, the next call needs the same watches.
         if list.is_complete {
             viewer.leave_without_returning();
@@ -68,10 +71,10 @@ impl ProblemFinder {
         ClusterObservation { list: self.find_problems(&machines, ledger), facts, is_clock_synchronized }
     }
 
-    async fn list_with_timeout(&self, report_timeout: Duration) -> ProblemList {
+    async fn list_with_timeout(&self, report_timeout: Duration) -> (ProblemList, MachineCache) {
         let (machines, ledger) =
             tokio::join!(self.fetch_reports(report_timeout), self.machine_reports.fetch_ledger());
-        self.find_problems(&machines, &ledger)
+        (self.find_problems(&machines, &ledger), machines)
     }
 
     /// Waits for the lists, and returns new reports of all nodes. The caller has to be a viewer.
@@ -94,6 +97,24 @@ impl ProblemFinder {
         let (raft, cache) = (self.watcher.raft_status(), self.watcher.cache());
         build_problem_list(&cache, &raft, machines, ledger, Timestamp::now()).0
     }
+}
+
+fn describe_nodes(cache: &ClusterCache, machines: &MachineCache) -> Vec<NodeOverview> {
+    let nodes = cache.nodes.rows().map(|node| {
+        let load = machines.machine(&node.name).and_then(|machine| machine.report.last_hour.last().copied());
+        let UsageSample { cpu, memory, disk, .. } = load.unwrap_or_default();
+        NodeOverview {
+            name: node.name.clone(),
+            status: node.status.clone(),
+            is_ready: node.ready,
+            addresses: node.addresses.clone(),
+            pods: cache.pods.rows().filter(|pod| pod.node_name == node.name && pod.is_active()).count(),
+            cpu_percent: cpu,
+            memory_percent: memory,
+            disk_percent: disk,
+        }
+    });
+    nodes.collect()
 }
 
 fn find_unclean_boot(machine: &MachineSummary) -> Option<ClusterFact> {

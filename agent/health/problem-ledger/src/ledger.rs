@@ -15,6 +15,8 @@ use crate::report::{LedgerReport, OpenProblemReport};
 const OPENING_DELAY: Duration = Duration::from_secs(120);
 /// A problem that comes and goes is opened after this time in total. Reboots of a few nodes in turn take less.
 const INTERMITTENT_OPENING_DELAY: Duration = Duration::from_secs(360);
+/// A shorter outage gets no entry in the history, because each restart of a pod would be one.
+const MIN_RECORDED_OUTAGE: Duration = Duration::from_secs(30);
 /// The total time of a problem is forgotten after a pause of this length.
 const SIGHTING_MEMORY: Duration = Duration::from_secs(900);
 /// A problem is closed when the thing has worked this long. The delay is four times as long after each return.
@@ -94,12 +96,32 @@ struct ProblemTimers {
     absent_for: Duration,
 }
 
+/// An outage that has not lasted long enough to be stored with an open problem.
+#[derive(Debug)]
+struct YoungOutage {
+    headline: String,
+    first_seen_at: Duration,
+    /// How long the object was down before a rule found the problem.
+    unseen_for: Duration,
+}
+
+impl YoungOutage {
+    fn duration(&self, clock: ClockReading) -> Duration {
+        clock.monotonic.saturating_sub(self.first_seen_at) + self.unseen_for
+    }
+
+    fn to_incident(&self, clock: ClockReading) -> Incident {
+        Incident::outage(&shorten(&self.headline), self.duration(clock), clock)
+    }
+}
+
 /// Lives as long as its node leads. Its timers start at zero, so a change of the leader can only delay a transition.
 #[derive(Debug)]
 pub struct ProblemLedger {
     record: LedgerRecord,
     has_unsaved_changes: bool,
     timers: BTreeMap<String, ProblemTimers>,
+    young_outages: BTreeMap<String, YoungOutage>,
     leads_since: Duration,
     clock: ClockReading,
     lasting_problems: Vec<ListedProblem>,
@@ -116,6 +138,7 @@ impl ProblemLedger {
         let ids = record.open.keys().chain(record.closings.keys());
         Self {
             timers: ids.map(|id| (id.clone(), ProblemTimers::default())).collect(),
+            young_outages: BTreeMap::new(),
             record,
             has_unsaved_changes: false,
             leads_since: clock.monotonic,
@@ -148,6 +171,7 @@ impl ProblemLedger {
         let observed_ids: BTreeSet<&String> = observed().map(|problem| &problem.id).collect();
         let absent_ids = Vec::from_iter(self.timers.keys().filter(|id| !observed_ids.contains(id)).cloned());
         absent_ids.iter().for_each(|id| self.observe_absent(id, list, elapsed));
+        self.follow_young_outages(list);
         self.lasting_problems.clear();
         observed().for_each(|problem| self.observe_listed(problem, list, elapsed));
     }
@@ -221,14 +245,36 @@ impl ProblemLedger {
         elapsed
     }
 
-    fn observe_listed(&mut self, problem: &ListedProblem, list: &ProblemList, elapsed: Duration) {
-        let is_down = match problem.severity {
-            ProblemSeverity::Down => true,
-            ProblemSeverity::AtRisk => {
-                problem.key.kind == "Node" && list.silent_nodes.contains(&problem.key.name)
+    /// Notes the start of each new outage, and adds those to the history that have ended before their problem was opened.
+    fn follow_young_outages(&mut self, list: &ProblemList) {
+        let outages =
+            list.problems.iter().filter(|problem| !problem.is_unconfirmed && is_outage(problem, list));
+        let mut ended = std::mem::take(&mut self.young_outages);
+        for problem in outages
+            .filter(|problem| self.record.open.get(&problem.id).is_none_or(|open| open.outage.is_none()))
+        {
+            let outage = ended.remove(&problem.id).unwrap_or_else(|| YoungOutage {
+                headline: problem.headline.clone(),
+                first_seen_at: self.clock.monotonic,
+                unseen_for: list.down_times.get(&problem.key.to_object()).copied().unwrap_or_default(),
+            });
+            self.young_outages.insert(problem.id.clone(), outage);
+        }
+        for (id, outage) in ended {
+            if !list.is_complete {
+                self.young_outages.insert(id, outage);
+            // An open problem that comes and goes would cause a write each time.
+            } else if outage.duration(self.clock) >= scale_problem_delay(MIN_RECORDED_OUTAGE)
+                && !self.record.open.contains_key(&id)
+            {
+                self.record.history.add(outage.to_incident(self.clock));
+                self.has_unsaved_changes = true;
             }
-            ProblemSeverity::Advice => false,
-        };
+        }
+    }
+
+    fn observe_listed(&mut self, problem: &ListedProblem, list: &ProblemList, elapsed: Duration) {
+        let is_down = is_outage(problem, list);
         let timers = self.timers.entry(problem.id.clone()).or_default();
         let continue_if = |lasts: bool, time: Duration| if lasts { time + elapsed } else { Duration::ZERO };
         let (severity, severity_for) = timers.severity_for;
@@ -277,7 +323,7 @@ impl ProblemLedger {
         (open.problem, open.is_down) = (to_stored(&problem), is_down);
         (open.has_worked, open.is_given_up) = (false, false);
         if is_down && open.outage.is_none() && (is_new || has_lasted(timers.down_for)) {
-            open.outage = Some(Incident::outage(&open.problem.headline, timers.down_for, self.clock));
+            open.outage = self.young_outages.remove(&problem.id).map(|outage| outage.to_incident(self.clock));
             self.has_unsaved_changes = true;
         }
         open.extend_outage(self.clock.time_before(Duration::ZERO));
@@ -351,7 +397,7 @@ impl ProblemLedger {
         }
         if !open.has_worked {
             open.has_worked = true;
-            open.extend_outage(self.clock.time_before(absent_for));
+            open.extend_outage(self.clock.time_before(absent_for.saturating_sub(elapsed)));
             open.is_saved_as_working = open.count_change();
             self.has_unsaved_changes |= open.is_saved_as_working;
         }
@@ -381,11 +427,24 @@ impl OpenProblem {
     }
 }
 
-fn to_stored(problem: &ListedProblem) -> ListedProblem {
-    let shorten = |text: &str| match resources::truncate_str(text, MAX_STORED_TEXT_BYTES) {
+fn is_outage(problem: &ListedProblem, list: &ProblemList) -> bool {
+    match problem.severity {
+        ProblemSeverity::Down => true,
+        ProblemSeverity::AtRisk => {
+            problem.key.kind == "Node" && list.silent_nodes.contains(&problem.key.name)
+        }
+        ProblemSeverity::Advice => false,
+    }
+}
+
+fn shorten(text: &str) -> String {
+    match resources::truncate_str(text, MAX_STORED_TEXT_BYTES) {
         start if start.len() < text.len() => format!("{start}…"),
         whole => whole.to_owned(),
-    };
+    }
+}
+
+fn to_stored(problem: &ListedProblem) -> ListedProblem {
     // Workloads stand for their pods.
     let affected_objects = problem.affected_objects.iter().filter(|object| object.kind != "Pod");
     ListedProblem {

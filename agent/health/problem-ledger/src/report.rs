@@ -36,6 +36,7 @@ pub struct LedgerReport {
     pub muted_ids: MutedProblems,
     /// When a test restore of the nightly backups last succeeded, in seconds since 1970.
     pub restore_proved_at: Option<i64>,
+    pub are_backups_off: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

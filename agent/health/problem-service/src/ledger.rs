@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::ControlPlane;
+use bramble_control_plane::health::node_health::NodeHealth;
 use bramble_control_plane::peers::member_client::MemberClient;
 use cluster::raft_status::RaftStatus;
 use futures::future::join_all;
@@ -19,6 +20,7 @@ use store::{Kv, Store, run_while_leading};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::down_times::DownTimes;
 use super::store_records::{read_record, write_record};
 
 const RECORD_STORE_KEY: &str = "/bramble/problems";
@@ -41,6 +43,7 @@ const RECENT_ELECTION: Duration = Duration::from_secs(10);
 pub struct LedgerService {
     store: Store,
     members: MemberClient,
+    node_health: NodeHealth,
     raft_status: watch::Receiver<RaftStatus>,
     clock_origin: Instant,
     state: Arc<Mutex<LedgerServiceState>>,
@@ -68,6 +71,7 @@ impl LedgerService {
         Self {
             store: plane.store.clone(),
             members: plane.members.clone(),
+            node_health: plane.node_health.clone(),
             raft_status: raft_status.clone(),
             clock_origin: Instant::now(),
             state: Arc::default(),
@@ -116,6 +120,9 @@ impl LedgerService {
         report.muted_ids = self.read_message_filter().mutes;
         report.restore_proved_at =
             auto_backup::read_test_restore_time(|key| self.store.get(key).map(|stored| stored.value));
+        // A node without a replica has no objects, and knows nothing of the backups.
+        report.are_backups_off = self.store.get(cluster_settings::OBJECT_STORE_KEY).is_some()
+            && self.store.get(auto_backup::SETTINGS_STORE_KEY).is_none();
         report
     }
 
@@ -146,9 +153,11 @@ impl LedgerService {
         let leaderless_time = self.fetch_leaderless_time().await;
         self.with_ledger(|ledger| ledger.record_time_without_leader(leaderless_time));
         sleep(scale_problem_delay(START_DELAY)).await;
+        let mut down_times = DownTimes::new(finder.watcher.subscribe().0, self.node_health.clone());
         loop {
-            let ClusterObservation { list, mut facts, is_clock_synchronized } =
+            let ClusterObservation { mut list, mut facts, is_clock_synchronized } =
                 finder.observe(&self.own_report()).await;
+            list.down_times = down_times.measure();
             facts.push(ClusterFact::Incarnation(self.members.roster.incarnation()));
             let nodes = self.store.list(NODE_KEY_PREFIX, None, 0).records;
             facts.extend(
@@ -164,7 +173,8 @@ impl LedgerService {
                 self.with_ledger(ProblemLedger::mark_saved);
             }
             let has_notifications = self.store.get(SETTINGS_STORE_KEY).is_some();
-            sleep(scale_problem_delay(if has_notifications { POLL_INTERVAL } else { RELAXED_POLL_INTERVAL }))
+            down_times
+                .wait_for_next_poll(if has_notifications { POLL_INTERVAL } else { RELAXED_POLL_INTERVAL })
                 .await;
         }
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use agent_socket::{ProblemKey, ProblemObject};
 use problem_kinds::{Remedy, RemedyCommand};
 
-use crate::text::{encode_url_component, filtered_page_path};
+use crate::text::{encode_url_component, filtered_page_path, workload_page_path};
 
 /// Identifies an object. The default stands for the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +39,9 @@ impl ObjectKey {
         match self.kind.as_str() {
             "Node" => format!("/nodes/{name}"),
             "Pod" => format!("/pods/{namespace}/{name}"),
+            kind @ ("Deployment" | "StatefulSet" | "DaemonSet" | "Job" | "CronJob") => {
+                workload_page_path(kind, &self.namespace, &self.name)
+            }
             _ => filtered_page_path(&self.namespace, &self.name),
         }
     }

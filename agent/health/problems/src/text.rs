@@ -12,7 +12,7 @@ pub const MAX_MESSAGE_CHARS: usize = 1024;
 pub const MAX_LIST_ITEMS: usize = 32;
 
 /// Truncates text to `max_chars` characters and replaces unsafe characters. Control characters could break
-/// the event stream, and characters that change the text direction could disguise text.
+/// the output of a terminal, and characters that change the text direction could disguise text.
 pub fn sanitize_text(text: &str, max_chars: usize) -> String {
     let mut chars = text.chars();
     let mut truncated_text: String = chars.by_ref().take(max_chars).map(replace_unsafe_char).collect();
@@ -93,6 +93,10 @@ pub fn filtered_page_path(namespace: &str, name: &str) -> String {
     format!("/?namespace={}&q={}", encode_url_component(namespace), encode_url_component(name))
 }
 
+pub fn workload_page_path(kind: &str, namespace: &str, name: &str) -> String {
+    format!("/workloads/{}", [namespace, kind, name].map(encode_url_component).join("/"))
+}
+
 pub fn encode_url_component(text: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
@@ -118,7 +122,6 @@ impl ObjectTime {
     }
 
     /// The time since this timestamp in at most two units, such as `45s`, `3m20s`, `5h12m` or `4d`.
-    /// `formatAge` in `live.js` must give the same result.
     pub fn age(self, now: Timestamp) -> String {
         match self.0 {
             Some(time) => format_duration_without_years(now.as_second().saturating_sub(time.as_second())),

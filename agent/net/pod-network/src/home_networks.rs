@@ -50,7 +50,7 @@ impl HomeNetworkTask {
             tokio::select! {
                 biased;
                 Ok(()) = addresses.changed() => {
-                    own_networks = self.select_networks(&network::list_machine_addresses().await?);
+                    own_networks = select_own_networks(&network::list_machine_addresses().await?, &self.cluster_ranges);
                 }
                 Ok(()) = self.node_changes.changed() => {}
                 Ok(()) = self.settings.changed() => {}
@@ -62,21 +62,6 @@ impl HomeNetworkTask {
             self.home_network.send_if_modified(|current| std::mem::replace(current, home) != *current);
             self.publish(&own_networks).await;
         }
-    }
-
-    fn select_networks(&self, addresses: &[MachineAddress]) -> BTreeSet<IpNet> {
-        let is_of_lan = |own: &&MachineAddress| {
-            let is_link_local = match own.address {
-                IpAddr::V4(address) => address.is_link_local(),
-                IpAddr::V6(address) => address.is_unicast_link_local(),
-            };
-            let is_in_cluster = self.cluster_ranges.iter().any(|range| range.contains(&own.address));
-            !(is_link_local || is_in_cluster || own.is_floating || own.address.is_loopback())
-        };
-        let networks = addresses.iter().filter(is_of_lan);
-        networks
-            .filter_map(|own| limit_prefix(IpNet::new(own.address, own.network.prefix_len()).ok()?))
-            .collect()
     }
 
     fn collect(&self, own_networks: &BTreeSet<IpNet>, own_addresses: &BTreeSet<IpAddr>) -> HomeNetwork {
@@ -112,6 +97,20 @@ impl HomeNetworkTask {
             tracing::debug!(%error, "cannot publish the networks of this node");
         }
     }
+}
+
+/// The local networks of this machine.
+pub fn select_own_networks(addresses: &[MachineAddress], cluster_ranges: &[IpNet]) -> BTreeSet<IpNet> {
+    let is_of_lan = |own: &&MachineAddress| {
+        let is_link_local = match own.address {
+            IpAddr::V4(address) => address.is_link_local(),
+            IpAddr::V6(address) => address.is_unicast_link_local(),
+        };
+        let is_in_cluster = cluster_ranges.iter().any(|range| range.contains(&own.address));
+        !(is_link_local || is_in_cluster || own.is_floating || own.address.is_loopback())
+    };
+    let networks = addresses.iter().filter(is_of_lan);
+    networks.filter_map(|own| limit_prefix(IpNet::new(own.address, own.network.prefix_len()).ok()?)).collect()
 }
 
 /// IPv6 addresses lose their host part, because temporary addresses would change the annotation every day.

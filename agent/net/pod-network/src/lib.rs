@@ -21,7 +21,7 @@ use network_policy::PolicyEnforcerHandle;
 use tokio::sync::watch;
 
 pub use controller::{MonitoredNode, PodNetworkController, TunnelNetworks};
-pub use home_networks::HomeNetworkTask;
+pub use home_networks::{HomeNetworkTask, select_own_networks};
 pub use start_gate::{PodStartGate, starting_fault};
 
 /// The pod network of this node. Its methods wait until the network is up, for which the leader has to assign

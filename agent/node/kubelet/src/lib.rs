@@ -43,7 +43,7 @@ use error_message::ErrorMessage;
 pub use eviction::image_commands::{ImageCommandError, NodeImages};
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
 use k8s_openapi::api::core::v1::{Pod, Taint};
-pub use metrics::workload_usage::{PodCgroupUsage, PodDiskIo, WorkloadName};
+pub use metrics::workload_usage::{MountedClaimName, PodDiskIo};
 pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
@@ -346,8 +346,12 @@ impl Kubelet {
     }
 
     /// Reads the CPU time and memory of the pods, as `/metrics/resource` reports them.
-    pub async fn read_pod_usage(&self) -> BTreeMap<WorkloadName, PodCgroupUsage> {
-        metrics::workload_usage::read_pod_usage(&self.node).await
+    pub async fn read_pod_counters(&self) -> Vec<machine_monitor::PodCounters> {
+        metrics::workload_usage::read_pod_counters(&self.node).await
+    }
+
+    pub fn workload_monitor(&self) -> &machine_monitor::WorkloadMonitor {
+        &self.node.workloads
     }
 
     pub async fn read_pod_disk_io(&self) -> Vec<PodDiskIo> {
@@ -355,17 +359,17 @@ impl Kubelet {
     }
 
     /// Returns the last known usage of the mounted claims, as `/metrics` reports it.
-    pub async fn read_claim_usage(&self) -> BTreeMap<WorkloadName, csi::VolumeUsage> {
+    pub async fn read_claim_usage(&self) -> BTreeMap<MountedClaimName, csi::VolumeUsage> {
         metrics::workload_usage::read_claim_usage(&self.node).await
     }
 
     /// Returns a path for each claim of an active pod. For a mounted local volume, it is a link to the volume's directory.
-    pub fn list_claim_links(&self) -> BTreeMap<WorkloadName, PathBuf> {
+    pub fn list_claim_links(&self) -> BTreeMap<MountedClaimName, PathBuf> {
         let mut links = BTreeMap::new();
         for pod in self.active_pods() {
             for (name, link) in volumes::usage::list_claim_links(&self.node, &pod) {
                 let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-                links.insert(WorkloadName { namespace, name }, link);
+                links.insert(MountedClaimName { namespace, name }, link);
             }
         }
         links

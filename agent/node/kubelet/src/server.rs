@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -64,6 +64,7 @@ pub(crate) fn create_api_router(node: Arc<LocalNode>) -> Router {
         .route("/metrics/cadvisor", get(metrics::serve_cadvisor_metrics))
         .route("/metrics/probes", get(metrics::serve_probe_metrics))
         .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::serve_container_logs))
+        .route("/endedLogs/{namespace}/{pod}/{since}", get(serve_ended_log))
         .route("/exec/{namespace}/{pod}/{container}", any(exec::serve_exec))
         .route("/attach/{namespace}/{pod}/{container}", any(exec::serve_attach))
         .route("/portForward/{namespace}/{pod}", any(port_forward::serve_port_forward))
@@ -87,6 +88,25 @@ async fn trace_request(request: Request, next: Next) -> Response {
         response
     };
     serve.instrument(span).await
+}
+
+#[derive(serde::Deserialize)]
+struct EndedLogQuery {
+    /// The container's ID.
+    container: String,
+}
+
+/// Serves the last lines of an ended container. `since` is the creation of the namespace in seconds since 1970, because an
+/// earlier namespace of that name may have had other users.
+async fn serve_ended_log(
+    State(node): State<Arc<LocalNode>>,
+    Path((namespace, pod, since)): Path<(String, String, i64)>,
+    Query(query): Query<EndedLogQuery>,
+) -> Response {
+    match node.workloads.find_ended_container(&namespace, &query.container) {
+        Some(ended) if ended.pod == pod && ended.finished_at >= since => ended.last_lines.into_response(),
+        _ => error_response(StatusCode::NOT_FOUND, "the node no longer has the lines of this container"),
+    }
 }
 
 /// Puts aside or erases the files of a persistent volume that Bramble provisioned on this node.

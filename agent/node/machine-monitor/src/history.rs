@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const HOUR_SAMPLES: usize = 60;
 /// The samples of the last day, one for each quarter of an hour.
 pub const DAY_SAMPLES: usize = 96;
-const MINUTES_PER_DAY_SAMPLE: usize = 15;
+pub(crate) const MINUTES_PER_DAY_SAMPLE: usize = 15;
 
 /// The average load during a period. Values that could not be measured are `None`. They are left out of the JSON,
 /// because older agents refuse `null`.

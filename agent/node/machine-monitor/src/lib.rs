@@ -1,5 +1,5 @@
 //! The state of this machine: board, temperature, power supply, clock and storage, and its load during the last
-//! hour and day. `PodMonitor` keeps the same history of its pods.
+//! hour and day. `PodMonitor` keeps the same history of its pods, and `WorkloadMonitor` what outlives them.
 //!
 //! ```text
 //!     /proc ──once a minute──▶ history (in memory) ─┐
@@ -16,6 +16,7 @@ mod metrics;
 mod pods;
 mod sensors;
 mod usage;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,8 +32,9 @@ pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
 };
-pub use sensors::{PowerAlarm, StorageHealth};
+pub use sensors::{PowerAlarm, StorageHealth, read_board_model};
 pub use usage::ResourceAmounts;
+pub use workloads::{EndedContainer, WorkloadHistory, WorkloadKey, WorkloadMonitor};
 
 use history::UsageHistory;
 use sensors::PowerAlarms;

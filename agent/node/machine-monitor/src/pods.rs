@@ -8,18 +8,26 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Sample, UsageHistory, mean};
+use crate::workloads::WorkloadKey;
 
 /// Further pods are not measured.
 pub const MAX_MEASURED_PODS: usize = 500;
 
 /// The counters of a pod's cgroup.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodCounters {
-    pub namespace: String,
+    pub workload: WorkloadKey,
     pub name: String,
     pub cpu_seconds: f64,
-    /// The working set.
+    /// The working set. It includes swap, because compression would otherwise hide a leak, and suggest a limit that is too low.
     pub memory_bytes: u64,
+    pub memory_limit_bytes: Option<u64>,
+}
+
+impl PodCounters {
+    pub(crate) fn memory_kib(&self) -> u32 {
+        u32::try_from(self.memory_bytes >> 10).unwrap_or(u32::MAX)
+    }
 }
 
 /// The average usage of a pod during a period.
@@ -73,8 +81,8 @@ impl PodMonitor {
         let mut pods = self.0.lock();
         let mut earlier_pods = std::mem::take(&mut *pods);
         for counters in all_counters.into_iter().take(MAX_MEASURED_PODS) {
-            let PodCounters { namespace, name, cpu_seconds, memory_bytes } = counters;
-            let key = (namespace, name);
+            let (cpu_seconds, memory_kib) = (counters.cpu_seconds, counters.memory_kib());
+            let key = (counters.workload.namespace, counters.name);
             let earlier = earlier_pods.remove(&key);
             // The counter begins again if a pod is replaced by one with the same name.
             let millicores = earlier.as_ref().filter(|pod| pod.cpu_seconds <= cpu_seconds).map(|pod| {
@@ -82,7 +90,6 @@ impl PodMonitor {
                 ((cpu_seconds - pod.cpu_seconds) / seconds * 1000.0).round() as u16
             });
             let mut history = earlier.map(|pod| pod.history).unwrap_or_default();
-            let memory_kib = u32::try_from(memory_bytes >> 10).unwrap_or(u32::MAX);
             history.add_sample(PodUsageSample { millicores, memory_kib });
             pods.insert(key, MeasuredPod { measured_at: now, cpu_seconds, history });
         }
@@ -114,7 +121,13 @@ mod tests {
     use crate::{DAY_SAMPLES, HOUR_SAMPLES, SAMPLE_INTERVAL};
 
     fn counters(name: &str, cpu_seconds: f64) -> PodCounters {
-        PodCounters { namespace: "default".into(), name: name.into(), cpu_seconds, memory_bytes: 3 << 20 }
+        PodCounters {
+            workload: WorkloadKey::new("Pod", "default", ""),
+            name: name.into(),
+            cpu_seconds,
+            memory_bytes: 3 << 20,
+            memory_limit_bytes: None,
+        }
     }
 
     #[test]

@@ -101,7 +101,7 @@ pub(crate) fn read_power_alarms(system_root: &Path) -> PowerAlarms {
 }
 
 /// Returns the model of the board, or the product name of a PC.
-pub(crate) fn read_board_model(system_root: &Path) -> Option<String> {
+pub fn read_board_model(system_root: &Path) -> Option<String> {
     let files = ["proc/device-tree/model", "sys/class/dmi/id/product_name"];
     let model = files.iter().find_map(|file| read_text(&system_root.join(file)))?;
     // Texts of the device tree end with a zero byte.

@@ -1,5 +1,7 @@
 //! Reads the last two weeks of a node or pod from VictoriaMetrics, the store of the monitoring add-on.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use problems::cluster_cache::ClusterCache;
 use problems::text::encode_url_component;
 use serde_json::Value;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::pages::chart::{ChartUnit, UsageChart};
 
@@ -21,7 +23,11 @@ const STORE_PORT: u16 = 8428;
 const STEP_SECONDS: i64 = 2 * 3600;
 const POINTS: usize = 14 * 12;
 /// For all charts of a page, including the wait for other pages.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// An open page is requested every few seconds, and would otherwise repeat its queries each time.
+const SERIES_LIFETIME: Duration = Duration::from_secs(300);
+
+type Series = Vec<Option<u64>>;
 
 pub(crate) struct ChartQuery {
     title: &'static str,
@@ -78,12 +84,13 @@ pub(crate) fn pod_queries(namespace: &str, pod: &str) -> Vec<ChartQuery> {
 /// Sends one query at a time, because visitors need no token and the store has little memory.
 pub(crate) struct MonitoringClient {
     source: Arc<dyn UsageSource>,
-    query_lock: Mutex<()>,
+    /// The values of recent queries by their expressions, with the time of the query.
+    recent_series: Mutex<BTreeMap<String, (Instant, Series)>>,
 }
 
 impl MonitoringClient {
     pub(crate) fn new(source: Arc<dyn UsageSource>) -> Self {
-        Self { source, query_lock: Mutex::default() }
+        Self { source, recent_series: Mutex::default() }
     }
 
     /// Returns `None` if the store does not answer.
@@ -95,7 +102,8 @@ impl MonitoringClient {
         let end = Timestamp::now().as_second();
         let start = end - STEP_SECONDS * (POINTS as i64 - 1);
         let fetch_all = async {
-            let _lock = self.query_lock.lock().await;
+            let mut recent_series = self.recent_series.lock().await;
+            recent_series.retain(|_, (time, _)| time.elapsed() < SERIES_LIFETIME);
             let mut charts = Vec::new();
             for ChartQuery { title, unit, expression } in queries {
                 // With its cache, VictoriaMetrics moves the points to multiples of the step.
@@ -103,8 +111,14 @@ impl MonitoringClient {
                     "/api/v1/query_range?query={}&start={start}&end={end}&step={STEP_SECONDS}&nocache=1",
                     encode_url_component(&expression)
                 );
-                let values = parse_series(&self.source.query_monitoring(address, &path).await?, start)?;
-                charts.push(UsageChart::new(title, unit, &values, POINTS));
+                let (_, values) = match recent_series.entry(expression) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => {
+                        let response = self.source.query_monitoring(address, &path).await?;
+                        entry.insert((Instant::now(), parse_series(&response, start)?))
+                    }
+                };
+                charts.push(UsageChart::new(title, unit, values, POINTS));
             }
             Some(charts)
         };
@@ -113,7 +127,7 @@ impl MonitoringClient {
 }
 
 /// Returns one value for each step from `start`, or `None` if the response is not that of a successful query.
-fn parse_series(body: &[u8], start: i64) -> Option<Vec<Option<u64>>> {
+fn parse_series(body: &[u8], start: i64) -> Option<Series> {
     let response: Value = serde_json::from_slice(body).ok()?;
     let series = response["data"]["result"].as_array().filter(|_| response["status"] == "success")?.first();
     let parse_point = |point: &Value| {

@@ -1,12 +1,14 @@
 //! Collects what the pages show, while a user views them.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::raft_status::RaftStatus;
+use futures::future::join_all;
 use jiff::Timestamp;
-use machine_monitor::PodUsageHistory;
+use machine_monitor::{PodUsageHistory, WorkloadHistory, WorkloadKey};
 use problem_finder::reports::{
     QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT, collect_reports, fetch_all_machines, fetch_machine,
 };
@@ -14,22 +16,23 @@ use problem_finder::{
     Audience, ClusterWatcher, MachineReportSource, ProblemFinder, UsageSource, ViewerGuard,
 };
 use problem_ledger::LedgerReport;
+use problems::cluster_cache::{ApiOutage, ClusterCache};
 use problems::machines::MachineCache;
 use problems::rows::{EventRow, PodRow};
-use problems::{EventIndex, explain_pod, explain_pod_by_node};
+use problems::text::sanitize_name;
+use problems::{EventIndex, ObjectKey, explain_pod, explain_pod_by_node};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::data::monitoring::find_store_address;
 use crate::filter::RowFilter;
-use crate::pages::rendered_sections::RenderedSections;
 use crate::status::{DashboardStatus, LimitedRows, has_site_with_host, pod_events};
 
 /// Maximum time that a request also waits for the reports of the machines. A node that is off sends none, and a phone has to
 /// show the page within a second.
 const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_millis(200);
-/// Changes within this time are rendered together.
-const RENDER_DELAY: Duration = Duration::from_millis(500);
+/// A page asks each node for the history of at most so many Jobs that were started by hand.
+const MAX_MANUAL_JOBS: usize = 3;
 
 /// Why [`PageData::find_pod`] has no pod.
 #[derive(Debug)]
@@ -37,6 +40,13 @@ pub(crate) enum PodLookupError {
     NotFound,
     /// There is no current list of pods, so the pod may exist.
     NotSynced,
+}
+
+pub(crate) struct FoundPod {
+    pub(crate) pod: PodRow,
+    pub(crate) events: LimitedRows<EventRow>,
+    pub(crate) workload: WorkloadKey,
+    pub(crate) outage: Option<ApiOutage>,
 }
 
 /// Clones share the data.
@@ -50,7 +60,6 @@ struct PageDataState {
     machine_audience: Audience,
     machine_cache: watch::Sender<MachineCache>,
     ledger: watch::Sender<LedgerReport>,
-    rendered_sections: watch::Sender<RenderedSections>,
 }
 
 impl PageData {
@@ -62,7 +71,6 @@ impl PageData {
             machine_audience: Audience::default(),
             machine_cache: watch::Sender::default(),
             ledger: watch::Sender::default(),
-            rendered_sections: watch::Sender::default(),
         }))
     }
 
@@ -118,11 +126,7 @@ impl PageData {
     }
 
     /// Returns a pod with the reason why it does not run, and its events.
-    pub(crate) async fn find_pod(
-        &self,
-        namespace: &str,
-        name: &str,
-    ) -> Result<(PodRow, LimitedRows<EventRow>), PodLookupError> {
+    pub(crate) async fn find_pod(&self, namespace: &str, name: &str) -> Result<FoundPod, PodLookupError> {
         // The advice for a dead node needs the reports, which have the copies of its volumes.
         let _viewers = self.register_viewer();
         tokio::join!(self.0.watcher.wait_for_lists(), self.wait_for_reports(FIRST_REPORTS_TIMEOUT));
@@ -135,7 +139,65 @@ impl PageData {
         pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines, Timestamp::now())
             .or_else(|| explain_pod(&pod, &cache, &EventIndex::new(&cache)));
         let events = pod_events(&cache.events, &pod);
-        Ok((pod, events))
+        let ObjectKey { kind, namespace, name } = cache.workload_of(&pod);
+        Ok(FoundPod {
+            pod,
+            events,
+            workload: WorkloadKey { namespace, kind, name },
+            outage: cache.current_outage(),
+        })
+    }
+
+    /// Asks the nodes first. The node of a lost pod is off, and then only the beginning of the name tells the workload.
+    pub(crate) async fn find_workload_of_missing_pod(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Option<WorkloadKey> {
+        let (history, _) = self.fetch_workload_history(&WorkloadKey::new("Pod", namespace, name)).await;
+        history.map(|history| history.key).or_else(|| {
+            let cache = self.0.watcher.cache();
+            let owners = cache.replicated_workloads().filter(|row| {
+                row.namespace == namespace
+                    && name.strip_prefix(&row.name).is_some_and(|rest| rest.starts_with('-'))
+            });
+            owners
+                .max_by_key(|row| row.name.len())
+                .map(|row| WorkloadKey::new(row.kind, namespace, &row.name))
+        })
+    }
+
+    /// Returns what the nodes remember of a workload, and the names of the nodes that have not answered.
+    pub(crate) async fn fetch_workload_history(
+        &self,
+        key: &WorkloadKey,
+    ) -> (Option<WorkloadHistory>, Vec<String>) {
+        let own_key = WorkloadKey::new(&key.kind, &key.namespace, &key.name);
+        let mut keys = vec![own_key.clone()];
+        if key.kind == "CronJob" {
+            let cache = self.0.watcher.cache();
+            let jobs = cache.jobs.rows().filter(|job| {
+                job.namespace == key.namespace && job.cron_job_name.as_ref() == Some(&key.name)
+            });
+            let job_keys = jobs.map(|job| WorkloadKey::new("Job", &job.namespace, &job.name));
+            keys.extend(job_keys.filter(|job_key| *job_key != own_key).take(MAX_MANUAL_JOBS));
+        }
+        let nodes = self.0.machine_reports.node_names();
+        let requests = Vec::from_iter(keys.iter().flat_map(|key| nodes.iter().map(move |node| (node, key))));
+        let fetches = requests
+            .iter()
+            .map(|(node, key)| timeout(REPORT_TIMEOUT, self.0.usage.fetch_workload_history(node, key)));
+        let answers = join_all(Vec::from_iter(fetches)).await;
+        let (mut merged, mut silent_nodes) = (None::<WorkloadHistory>, BTreeSet::new());
+        for ((node, _), answer) in requests.into_iter().zip(answers) {
+            match (answer.ok().flatten(), &mut merged) {
+                (Some(Some(history)), Some(merged)) => merged.merge(history),
+                (Some(history), None) => merged = history,
+                (Some(None), Some(_)) => {}
+                (None, _) => drop(silent_nodes.insert(sanitize_name(node))),
+            }
+        }
+        (merged, silent_nodes.into_iter().collect())
     }
 
     pub(crate) async fn fetch_pod_history(&self, pod: &PodRow) -> Option<PodUsageHistory> {
@@ -157,9 +219,8 @@ impl PageData {
         let _ = timeout(limit, machines.wait_for(|machines| machines.is_complete)).await;
     }
 
-    /// Subscribes to the rendered sections of the page.
-    pub(crate) fn subscribe_sections(&self) -> watch::Receiver<RenderedSections> {
-        self.0.rendered_sections.subscribe()
+    pub(crate) fn subscribe(&self) -> (watch::Receiver<ClusterCache>, watch::Receiver<RaftStatus>) {
+        self.0.watcher.subscribe()
     }
 
     pub(crate) fn raft_status(&self) -> RaftStatus {
@@ -183,44 +244,7 @@ impl PageData {
         };
         tokio::select! {
             () = collect_reports(&*self.0.machine_reports, &*self.0.usage, &self.0.machine_cache, &self.0.ledger) => {}
-            () = self.render_changes() => {}
             () = self.0.machine_audience.wait_until_idle(drop_reports) => {}
-        }
-    }
-
-    /// Renders changed sections, once for all viewers.
-    async fn render_changes(&self) {
-        let (mut cache, mut raft) = self.0.watcher.subscribe();
-        // The first viewer already has a complete page. It must not be replaced by a page without some of the
-        // lists.
-        self.0.watcher.wait_for_lists().await;
-        cache.mark_changed();
-        let mut machines = self.0.machine_cache.subscribe();
-        let mut ledger = self.0.ledger.subscribe();
-        loop {
-            let is_closed = tokio::select! {
-                changed = raft.changed() => changed.is_err(),
-                changed = cache.changed() => changed.is_err(),
-                changed = machines.changed() => changed.is_err(),
-                changed = ledger.changed() => changed.is_err(),
-            };
-            if is_closed {
-                // The agent stops. Open event streams would delay the shutdown of the server.
-                return self.0.rendered_sections.send_modify(|sections| sections.is_closed = true);
-            }
-            sleep(RENDER_DELAY).await;
-            raft.mark_unchanged();
-            cache.mark_unchanged();
-            machines.mark_unchanged();
-            ledger.mark_unchanged();
-            let view = self.build_status(
-                &self.0.machine_cache.borrow(),
-                &self.0.ledger.borrow(),
-                &RowFilter::default(),
-            );
-            self.0
-                .rendered_sections
-                .send_if_modified(|sections| sections.render_changes(view, Timestamp::now()));
         }
     }
 }

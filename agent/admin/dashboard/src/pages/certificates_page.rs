@@ -9,21 +9,20 @@ use jiff::Timestamp;
 use problem_kinds::as_sentence;
 use problems::text::{MAX_LIST_ITEMS, sanitize_name, sanitize_names};
 
-use crate::DashboardConfig;
-use crate::pages::handler::{HandlerState, UserToken, html_response, not_found};
+use crate::pages::frame::PageFrame;
+use crate::pages::handler::{HandlerState, html_response, not_found};
 use crate::status::MAX_ROWS;
 
 const NO_HOME_CA: &str = "this node knows no home CA: run kube-config certificates home-ca\n";
 
 #[derive(Template)]
 #[template(path = "certificates.html")]
-struct CertificatesTemplate<'a> {
-    config: &'a DashboardConfig,
+struct CertificatesTemplate {
+    frame: PageFrame,
     rows: Vec<CertificateRow>,
     total: usize,
     /// The home CA's fingerprint, with spaces at which a line can end.
     fingerprint: Option<String>,
-    is_signed_in: bool,
 }
 
 /// Has no message of a CA or a DNS provider, because the page needs no sign-in.
@@ -67,14 +66,11 @@ impl CertificateRow {
     }
 }
 
-pub(crate) async fn get_certificates_page(
-    State(state): State<HandlerState>,
-    UserToken(token): UserToken,
-) -> Response {
+pub(crate) async fn get_certificates_page(State(state): State<HandlerState>, frame: PageFrame) -> Response {
     let published = state.config.certificates.borrow().clone().unwrap_or_default();
     let (certificates, now) = (published.certificates, Timestamp::now());
     html_response(&CertificatesTemplate {
-        config: &state.config,
+        frame,
         rows: certificates.iter().take(MAX_ROWS).map(|listed| CertificateRow::new(listed, now)).collect(),
         total: certificates.len(),
         fingerprint: published
@@ -82,7 +78,6 @@ pub(crate) async fn get_certificates_page(
             .as_deref()
             .and_then(home_ca::fingerprint)
             .map(|text| text.replace(':', " ")),
-        is_signed_in: token.is_some(),
     })
 }
 

@@ -1,10 +1,13 @@
 //! Draws the load of a machine or pod as paths for inline SVG elements, which need neither scripts nor further requests.
 
-use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, PodUsageSample, UsageSample};
-use problems::machines::MachineSummary;
+use machine_monitor::{
+    DAY_SAMPLES, HOUR_SAMPLES, MachineReport, PodUsageHistory, PodUsageSample, UsageSample, WorkloadHistory,
+};
 use problems::text::format_millicores;
 use std::fmt::Write as _;
 use sys::format_size;
+
+use crate::pages::chart_panel::ChartPeriod;
 
 /// The height of all charts in the units of their paths. `charts.html` has the same number.
 const CHART_HEIGHT: u64 = 40;
@@ -53,6 +56,15 @@ pub(crate) struct UsageChart {
     pub(crate) path: String,
     /// The width in the units of the path.
     pub(crate) width: usize,
+    pub(crate) limit: Option<ChartLimit>,
+}
+
+/// A line across a chart.
+#[derive(Debug, PartialEq)]
+pub(crate) struct ChartLimit {
+    pub(crate) text: String,
+    /// The distance from the upper edge in the units of the path.
+    pub(crate) y: u64,
 }
 
 impl UsageChart {
@@ -63,8 +75,19 @@ impl UsageChart {
         values: &[Option<u64>],
         max_samples: usize,
     ) -> Self {
+        Self::with_limit(title, unit, values, max_samples, None)
+    }
+
+    fn with_limit(
+        title: &'static str,
+        unit: ChartUnit,
+        values: &[Option<u64>],
+        max_samples: usize,
+        limit: Option<u64>,
+    ) -> Self {
         let values = &values[values.len().saturating_sub(max_samples)..];
         let peak = values.iter().flatten().max().copied();
+        let scale = unit.scale(peak.max(limit).unwrap_or(0));
         // Unknown values are gaps in the area.
         let known_values = values.iter().skip_while(|value| value.is_none());
         let heights: Vec<u64> = known_values.map(|value| value.unwrap_or(0)).collect();
@@ -72,9 +95,17 @@ impl UsageChart {
             title,
             current: unit.format(values.last().copied().flatten()),
             peak: unit.format(peak),
-            path: area_path(&heights, max_samples, unit.scale(peak.unwrap_or(0))),
+            path: area_path(&heights, max_samples, scale),
             width: max_samples.saturating_sub(1),
+            limit: limit.map(|limit| ChartLimit {
+                text: unit.format(Some(limit)),
+                y: CHART_HEIGHT - height_of(limit, scale),
+            }),
         }
+    }
+
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.limit.is_none()
     }
 }
 
@@ -82,7 +113,7 @@ impl UsageChart {
 type ChartDefinition<S> = (&'static str, ChartUnit, fn(&S) -> Option<u64>);
 
 /// Draws CPU, memory, disk and network.
-fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -> Vec<UsageChart> {
+pub(crate) fn draw_machine_charts(report: &MachineReport, period: ChartPeriod) -> Vec<UsageChart> {
     let definitions: [ChartDefinition<UsageSample>; 4] = [
         ("CPU", ChartUnit::Percent, |sample| sample.cpu.map(u64::from)),
         ("Memory", ChartUnit::Percent, |sample| sample.memory.map(u64::from)),
@@ -91,42 +122,55 @@ fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -> Vec<Usage
             Some(u64::from(sample.received?) + u64::from(sample.sent?))
         }),
     ];
-    draw_charts(&definitions, samples, max_samples)
+    draw_charts(&definitions, period, &report.last_hour, &report.last_day)
 }
 
-pub(crate) fn draw_last_hour(machine: &MachineSummary) -> Vec<UsageChart> {
-    draw_machine_charts(&machine.report.last_hour, HOUR_SAMPLES)
-}
-
-pub(crate) fn draw_last_day(machine: &MachineSummary) -> Vec<UsageChart> {
-    draw_machine_charts(&machine.report.last_day, DAY_SAMPLES)
-}
-
-pub(crate) fn draw_pod_charts(samples: &[PodUsageSample], max_samples: usize) -> Vec<UsageChart> {
+pub(crate) fn draw_pod_charts(history: &PodUsageHistory, period: ChartPeriod) -> Vec<UsageChart> {
     let definitions: [ChartDefinition<PodUsageSample>; 2] = [
         ("CPU", ChartUnit::Millicores, |sample| sample.millicores.map(u64::from)),
         ("Memory", ChartUnit::Bytes, |sample| Some(u64::from(sample.memory_kib) << 10)),
     ];
-    draw_charts(&definitions, samples, max_samples)
+    draw_charts(&definitions, period, &history.last_hour, &history.last_day)
+}
+
+/// Returns `None` if no pod was measured.
+pub(crate) fn draw_workload_memory(history: &WorkloadHistory) -> Option<UsageChart> {
+    let values = Vec::from_iter(history.peak_memory_kib.iter().map(|kib| Some(u64::from((*kib)?) << 10)));
+    let draw = || {
+        UsageChart::with_limit("Last day", ChartUnit::Bytes, &values, DAY_SAMPLES, history.memory_limit_bytes)
+    };
+    values.iter().any(Option::is_some).then(draw)
 }
 
 /// Without samples, there are no charts.
-fn draw_charts<S>(definitions: &[ChartDefinition<S>], samples: &[S], max_samples: usize) -> Vec<UsageChart> {
+fn draw_charts<S>(
+    definitions: &[ChartDefinition<S>],
+    period: ChartPeriod,
+    hour: &[S],
+    day: &[S],
+) -> Vec<UsageChart> {
+    let (samples, max_samples) =
+        if period == ChartPeriod::Hour { (hour, HOUR_SAMPLES) } else { (day, DAY_SAMPLES) };
     let charts = definitions.iter().filter(|_| !samples.is_empty()).map(|&(title, unit, value)| {
-        UsageChart::new(title, unit, &samples.iter().map(value).collect::<Vec<_>>(), max_samples)
+        let chart = UsageChart::new(title, unit, &Vec::from_iter(samples.iter().map(value)), max_samples);
+        // The samples of the day are averages, which are lower than the peak of their last hour.
+        UsageChart { peak: unit.format(samples.iter().chain(hour).filter_map(value).max()), ..chart }
     });
     charts.collect()
+}
+
+fn height_of(value: u64, scale: u64) -> u64 {
+    value.min(scale).saturating_mul(CHART_HEIGHT).div_ceil(scale.max(1)).min(CHART_HEIGHT)
 }
 
 /// Returns the outline of the area below the values. The newest value is at the right edge. Relative coordinates
 /// keep the path short: an hour needs about 300 bytes.
 fn area_path(values: &[u64], max_samples: usize, scale: u64) -> String {
-    let height_of = |value: u64| value.min(scale).saturating_mul(CHART_HEIGHT).div_ceil(scale.max(1));
     let start = max_samples.saturating_sub(values.len());
     let mut path = format!("M{start} {CHART_HEIGHT}");
     let mut height = 0_u64;
     for (index, value) in values.iter().enumerate() {
-        let new_height = height_of(*value);
+        let new_height = height_of(*value, scale);
         // The y axis of SVG points down.
         let step = height.cast_signed() - new_height.cast_signed();
         // A minus sign also separates numbers.
@@ -171,7 +215,11 @@ mod tests {
             sent: Some(500),
             written: None,
         };
-        let charts = draw_machine_charts(&[sample(80, 2_000_000), sample(12, 100)], 60);
+        let report = MachineReport {
+            last_hour: vec![sample(80, 2_000_000), sample(12, 100)],
+            ..MachineReport::default()
+        };
+        let charts = draw_machine_charts(&report, ChartPeriod::Hour);
         let texts: Vec<_> =
             charts.iter().map(|chart| (chart.title, chart.current.as_str(), chart.peak.as_str())).collect();
         assert_eq!(
@@ -183,7 +231,7 @@ mod tests {
                 ("Network", "600 B/s", "2.0 MB/s")
             ]
         );
-        assert!(draw_machine_charts(&[], 60).is_empty());
+        assert!(draw_machine_charts(&report, ChartPeriod::Day).is_empty());
         assert_eq!(format_rate(81_999), "81 kB/s");
     }
 

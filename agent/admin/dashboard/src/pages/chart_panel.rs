@@ -14,8 +14,19 @@ pub(crate) enum ChartPeriod {
     Weeks,
 }
 
+impl ChartPeriod {
+    /// The times at the left edge of a chart, in its middle, and at its right edge.
+    pub(crate) fn axis_labels(self) -> [&'static str; 3] {
+        match self {
+            Self::Hour => ["−1 h", "−30 min", "now"],
+            Self::Day => ["−24 h", "−12 h", "now"],
+            Self::Weeks => ["−14 d", "−7 d", "now"],
+        }
+    }
+}
+
 pub(crate) struct ChartPanel {
-    period: ChartPeriod,
+    pub(crate) period: ChartPeriod,
     /// The error says why there are no charts, in a sentence for users.
     pub(crate) charts: Result<Vec<UsageChart>, &'static str>,
 }

@@ -7,7 +7,7 @@ use askama::Template;
 use axum::extract::FromRequestParts;
 use axum::response::{Html, IntoResponse, Response};
 use http::request::Parts;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tokio::sync::Semaphore;
 
 use crate::data::monitoring::MonitoringClient;
@@ -57,6 +57,12 @@ impl FromRequestParts<HandlerState> for UserToken {
         let client = parts.extensions.get::<VisitorAddress>().copied();
         Ok(Self(state.sessions.request_token(&parts.headers, client)))
     }
+}
+
+/// Browsers name HTML, and programs such as curl do not.
+pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    accept.is_some_and(|media_types| media_types.contains("text/html"))
 }
 
 /// Renders a page.

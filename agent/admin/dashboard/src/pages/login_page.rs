@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use askama::Template;
 use axum::body::to_bytes;
 use axum::extract::{Path, Query, Request, State};
 use axum::response::{IntoResponse, Response};
@@ -9,16 +10,33 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use tokio::time::timeout;
 
+use crate::pages::frame::PageFrame;
 use crate::pages::handler::{HandlerState, html_response, redirect};
-use crate::pages::render::LoginTemplate;
 use crate::web::sessions::session_cookie;
 use crate::web::sign_in::{RequiredPermission, TokenError, is_token};
-use crate::{EncryptedConnection, VisitorAddress};
+use crate::{DashboardConfig, EncryptedConnection, VisitorAddress};
 
 /// A token and the path of a page are shorter.
 const MAX_FORM_BYTES: usize = 16 << 10;
 /// How long the browser may take to send the form. A connection that waits for it takes the place of another.
 const FORM_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Template)]
+#[template(path = "login.html")]
+struct LoginTemplate<'a> {
+    frame: PageFrame,
+    config: &'a DashboardConfig,
+    /// The path of the page to show after the sign-in.
+    next: &'a str,
+    /// Why the last token was not accepted. Empty at the first attempt.
+    error: &'a str,
+    /// Whether the page asks for the token. Otherwise it has links to HTTPS and to the form without encryption.
+    has_form: bool,
+    /// The host and the port for the link to HTTPS.
+    host: Option<Authority>,
+    /// False if others in the network can read the token.
+    is_confidential: bool,
+}
 
 #[derive(serde::Deserialize)]
 pub(crate) struct LoginQuery {
@@ -38,12 +56,14 @@ struct LoginForm {
 pub(crate) async fn get_login_page(
     State(state): State<HandlerState>,
     Query(query): Query<LoginQuery>,
+    frame: PageFrame,
     request: Request,
 ) -> Response {
     let is_confidential = is_confidential(&request);
     html_response(&LoginTemplate {
         has_form: is_confidential || query.unencrypted.is_some(),
         host: requested_host(&request),
+        frame,
         ..login_template(&state, &query.next, is_confidential)
     })
 }
@@ -136,7 +156,7 @@ fn login_template<'a>(state: &'a HandlerState, next: &'a str, is_confidential: b
         has_form: true,
         host: None,
         is_confidential,
-        is_signed_in: false,
+        frame: PageFrame::anonymous(&state.config.node_name),
     }
 }
 

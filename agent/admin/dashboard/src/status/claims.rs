@@ -1,6 +1,7 @@
 //! Joins claims with their volumes, and with what the nodes report about their data.
 
 use jiff::Timestamp;
+use problem_ledger::LedgerReport;
 use problems::cluster_cache::ClusterCache;
 use problems::machines::MachineCache;
 use problems::rows::{ClaimRow, StatusStyle};
@@ -27,6 +28,10 @@ pub(crate) struct ClaimSummary {
     backup_age_seconds: Option<i64>,
     #[serde(skip)]
     copy_state: CopyState,
+    #[serde(skip)]
+    is_node_down: bool,
+    #[serde(skip)]
+    is_copy_node_down: bool,
     #[serde(skip)]
     has_recent_backup: bool,
     /// False if the claim has opted out, or a driver stores the volume.
@@ -59,6 +64,8 @@ pub(crate) struct CopiedData {
     has_missing_copy: bool,
     #[serde(skip)]
     has_unprotected_volume: bool,
+    #[serde(skip)]
+    pub(crate) are_backups_off: bool,
     /// False until the API has listed the volumes.
     #[serde(skip)]
     pub(crate) is_known: bool,
@@ -68,13 +75,14 @@ pub(crate) struct CopiedData {
 }
 
 impl CopiedData {
-    pub(super) fn new(cache: &ClusterCache, machines: &MachineCache, restore_proved_at: Option<i64>) -> Self {
+    pub(super) fn new(cache: &ClusterCache, machines: &MachineCache, ledger: &LedgerReport) -> Self {
         let mut claims = collect_claims(cache, machines, &RowFilter::default());
         claims.retain(|claim| claim.row.phase == "Bound");
         let in_state = |state: CopyState| claims.iter().filter(move |claim| claim.copy_state == state);
         let used: Option<u64> = claims.iter().try_fold(0, add_used_bytes);
         let sizes = in_state(CopyState::Copied).try_fold(0, add_used_bytes).zip(used);
-        let test_restore_time = restore_proved_at.and_then(|seconds| Timestamp::from_second(seconds).ok());
+        let test_restore_time =
+            ledger.restore_proved_at.and_then(|seconds| Timestamp::from_second(seconds).ok());
         Self {
             test_restore_age_seconds: test_restore_time
                 .map(|time| Timestamp::now().duration_since(time).as_secs().max(0)),
@@ -83,7 +91,9 @@ impl CopiedData {
             backed_up_volumes: claims.iter().filter(|claim| claim.has_recent_backup).count(),
             unknown_volumes: in_state(CopyState::Unknown).count(),
             has_missing_copy: in_state(CopyState::Missing).next().is_some(),
+            are_backups_off: ledger.are_backups_off,
             has_unprotected_volume: claims.iter().any(|claim| match claim.copy_state {
+                _ if claim.is_node_down || claim.is_copy_node_down => true,
                 CopyState::Copied => false,
                 CopyState::NotRequested => claim.needs_protection && !claim.has_recent_backup,
                 CopyState::Missing | CopyState::Unknown => !claim.has_recent_backup,
@@ -99,6 +109,7 @@ impl CopiedData {
             _ if self.has_missing_copy => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
             _ if self.has_unprotected_volume => StatusStyle::InProgress,
+            _ if self.are_backups_off => StatusStyle::Inactive,
             _ => StatusStyle::Healthy,
         }
     }
@@ -137,8 +148,12 @@ pub(crate) struct CopySummary {
 }
 
 impl ClaimSummary {
+    pub(crate) fn status_text(&self) -> &str {
+        if self.is_node_down { "Node not ready" } else { &self.row.phase }
+    }
+
     pub(crate) fn status_style(&self) -> StatusStyle {
-        match self.row.phase.as_str() {
+        match self.status_text() {
             "Bound" => StatusStyle::Healthy,
             "Pending" => StatusStyle::InProgress,
             _ => StatusStyle::Problem,
@@ -187,7 +202,11 @@ pub(super) fn collect_claims(
     rows.sort_by_key(|row| (&row.namespace, &row.name));
     let claims = rows.into_iter().map(|row| summarize_claim(row, cache, machines));
     let matches = |claim: &ClaimSummary| {
-        filter.matches(&claim.row.namespace, [&claim.row.name, &claim.row.phase, &claim.node_name])
+        let copy = claim.copy.as_ref().map_or("none".to_owned(), CopySummary::text);
+        filter.matches(
+            &claim.row.namespace,
+            [&claim.row.name, claim.status_text(), &claim.node_name, &copy, &claim.backup_text()],
+        )
     };
     claims.filter(matches).collect()
 }
@@ -236,6 +255,8 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     ClaimSummary {
         row: row.clone(),
         copy_state,
+        is_node_down: local_node.is_some_and(|node| cache.is_node_down(node)),
+        is_copy_node_down: copy_node.is_some_and(|node| cache.is_node_down(node)),
         has_recent_backup,
         needs_protection: volume.is_some_and(|volume| volume.needs_protection),
         backup_age_seconds: volume.and_then(|volume| volume.backup_age_seconds(Timestamp::now())),

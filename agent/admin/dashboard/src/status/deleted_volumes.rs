@@ -50,7 +50,12 @@ pub(super) fn collect_deleted_volumes(machines: &MachineCache, filter: &RowFilte
         .flat_map(|(node, report)| {
             report.stored_volumes.iter().filter_map(move |stored| DeletedVolumeRow::new(node, stored))
         })
-        .filter(|row| filter.matches(&row.namespace, [&row.name, &row.node_name]))
+        .filter(|row| {
+            filter.matches(
+                &row.namespace,
+                [row.name.as_str(), &row.node_name, if row.is_copy { "copy" } else { "" }],
+            )
+        })
         .collect();
     rows.sort();
     rows

@@ -17,6 +17,8 @@ pub(crate) struct DeviceSummary {
     pub(crate) node_name: String,
     allocatable: u64,
     requested: u64,
+    #[serde(skip)]
+    is_node_down: bool,
     /// The name of each pod, and the path of its page.
     #[serde(skip)]
     pub(crate) pods: Vec<(String, String)>,
@@ -25,6 +27,7 @@ pub(crate) struct DeviceSummary {
 impl DeviceSummary {
     pub(crate) fn status_text(&self) -> String {
         match self.allocatable {
+            _ if self.is_node_down => "node not ready".to_owned(),
             0 => "not available".to_owned(),
             allocatable => format!("{} of {allocatable} in use", self.requested),
         }
@@ -32,6 +35,7 @@ impl DeviceSummary {
 
     pub(crate) fn status_style(&self) -> StatusStyle {
         match self.requested {
+            _ if self.is_node_down => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
             requested if requested > self.allocatable => StatusStyle::Problem,
             _ => StatusStyle::Healthy,
@@ -51,9 +55,10 @@ pub(super) fn collect_devices(cache: &ClusterCache, filter: &RowFilter) -> Vec<D
                 node_name: node.name.clone(),
                 allocatable: *allocatable,
                 requested: 0,
+                is_node_down: !node.ready,
                 pods: Vec::new(),
             };
-            let mut is_selected = filter.matches("", [name, &node.name]);
+            let mut is_selected = false;
             for pod in pods_with_devices.iter().filter(|pod| pod.node_name == node.name) {
                 let Some((_, count)) = pod.requested.devices.iter().find(|entry| entry.0 == *name) else {
                     continue;
@@ -64,6 +69,7 @@ pub(super) fn collect_devices(cache: &ClusterCache, filter: &RowFilter) -> Vec<D
                     device.pods.push((pod.name.clone(), pod.page_path()));
                 }
             }
+            is_selected |= filter.matches("", [name, &node.name, &device.status_text()]);
             devices.extend(is_selected.then_some(device));
         }
     }

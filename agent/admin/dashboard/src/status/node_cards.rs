@@ -17,6 +17,27 @@ pub(crate) struct NodeCard<'a> {
     pub(crate) machine: Option<&'a MachineSummary>,
 }
 
+impl NodeCard<'_> {
+    fn words(&self) -> Vec<String> {
+        let mut words = vec![self.name.to_owned()];
+        if let Some(node) = self.node {
+            words.extend(
+                [&node.status, &node.kubelet_version]
+                    .into_iter()
+                    .chain(&node.roles)
+                    .chain(&node.addresses)
+                    .cloned(),
+            );
+        }
+        if let Some(machine) = self.machine {
+            words.extend(
+                machine.conditions().into_iter().map(|condition| condition.text).chain([machine.board()]),
+            );
+        }
+        words
+    }
+}
+
 /// Advice is grey, so that a healthy node does not look broken.
 pub(crate) fn condition_style(condition: &MachineCondition) -> StatusStyle {
     match ProblemKind::from_reason(&condition.check).map(ProblemKind::severity) {
@@ -26,7 +47,7 @@ pub(crate) fn condition_style(condition: &MachineCondition) -> StatusStyle {
 }
 
 impl DashboardStatus {
-    /// Sorted by name.
+    /// The cards that match the filter, sorted by name.
     pub(crate) fn node_cards(&self) -> Vec<NodeCard<'_>> {
         let mut cards = BTreeMap::<&str, NodeCard<'_>>::new();
         for node in &self.nodes.rows {
@@ -41,6 +62,7 @@ impl DashboardStatus {
                 cards.entry(name).or_default();
             }
         }
-        cards.into_iter().map(|(name, card)| NodeCard { name, ..card }).collect()
+        let cards = cards.into_iter().map(|(name, card)| NodeCard { name, ..card });
+        cards.filter(|card| self.filter.matches("", card.words())).collect()
     }
 }

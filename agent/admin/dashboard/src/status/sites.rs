@@ -39,7 +39,7 @@ pub(super) fn collect_sites(
     let mut add_sites = |object: SiteObject<'_>, addresses: &[SiteAddress]| {
         for site in addresses {
             let address = site.to_string();
-            if !filter.matches(object.namespace, [object.name, &address]) {
+            if !filter.matches_namespace(object.namespace) {
                 continue;
             }
             let state = judge_site(&object, cache, machines, failing);
@@ -83,6 +83,7 @@ pub(super) fn collect_sites(
         let backends = vec![SiteBackend { namespace, service_name: name, port: None }];
         add_sites(SiteObject { kind: "Service", namespace, name, backends }, &service.sites);
     }
+    sites.retain(|site| filter.matches(&site.namespace, [&site.name, &site.address, site.state.text()]));
     sites
 }
 

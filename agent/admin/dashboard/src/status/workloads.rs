@@ -1,12 +1,13 @@
 //! Groups pods by their workloads. Workloads of other kinds than the usual ones are known only from their pods.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use problems::ObjectKey;
 use problems::cluster_cache::ClusterCache;
 use problems::machines::MachineCache;
 use problems::rows::{JobProgress, JobRow, JobState, PodRow, StatusStyle};
-use problems::text::{ObjectTime, filtered_page_path, format_millicores};
+use problems::text::{ObjectTime, filtered_page_path, format_millicores, workload_page_path};
 use serde::Serialize;
 use sys::format_size;
 
@@ -15,7 +16,7 @@ use crate::filter::RowFilter;
 
 /// So many workloads are always visible, and the others are folded.
 pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
-/// Without a filter, the page has rows for so many pods, and links to the others. It is sent again after each change.
+/// Without a filter, the page has rows for so many pods, and links to the others. It is requested again every few seconds.
 const MAX_INLINE_PODS: usize = 100;
 const MAX_INLINE_PODS_PER_WORKLOAD: usize = 20;
 const CRON_JOB_KIND: &str = "CronJob";
@@ -75,9 +76,12 @@ impl WorkloadSummary {
         self.newest_succeeded_pod >= self.newest_other_pod
     }
 
-    /// The path of the status page with a filter for the workload.
+    /// Pods without a controller have no page together, so a filter shows them.
     pub(crate) fn page_path(&self) -> String {
-        filtered_page_path(&self.namespace, &self.name)
+        match self.name.as_str() {
+            "" => filtered_page_path(&self.namespace, ""),
+            name => workload_page_path(&self.kind, &self.namespace, name),
+        }
     }
 
     /// Such as `12m CPU · 45 MiB`. Empty if the usage is unknown.
@@ -153,12 +157,10 @@ pub(super) fn collect_workloads<'a>(
         let workload = workloads.entry((row.namespace.as_str(), row.name.as_str(), row.kind)).or_default();
         workload.ready_replicas = row.ready_replicas;
         workload.desired_replicas = Some(row.desired_replicas);
-        workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
     for row in cache.cron_jobs.rows().filter(|_| !filter.lists_each_job) {
         let workload = workloads.entry((&row.namespace, &row.name, CRON_JOB_KIND)).or_default();
         workload.is_suspended = row.is_suspended;
-        workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
     for row in cache.jobs.rows() {
         let workload = workloads.entry(job_key(row, filter)).or_default();
@@ -193,8 +195,7 @@ pub(super) fn collect_workloads<'a>(
     for (index, pod) in shown_pods.iter().enumerate() {
         workloads.entry(workload_key(pod, cache, filter)).or_default().pod_indexes.push(index);
     }
-    let selected = workloads.into_iter().filter(|(_, workload)| workload.is_selected);
-    let summaries = selected.map(|((namespace, name, kind), workload)| WorkloadSummary {
+    let summaries = workloads.into_iter().map(|((namespace, name, kind), workload)| WorkloadSummary {
         kind: kind.to_owned(),
         namespace: namespace.to_owned(),
         name: name.to_owned(),
@@ -207,8 +208,16 @@ pub(super) fn collect_workloads<'a>(
             || failing.observed.contains(&ObjectKey::new(kind, namespace, name)),
         ..workload
     });
-    let mut summaries: Vec<WorkloadSummary> = summaries.collect();
-    group_by_namespace(&mut summaries);
+    let is_selected = |workload: &WorkloadSummary| {
+        workload.is_selected
+            || filter.matches(&workload.namespace, [&workload.name, &workload.kind, &workload.status_text()])
+    };
+    let mut summaries: Vec<WorkloadSummary> = summaries.filter(is_selected).collect();
+    if filter.sorts_by_memory() {
+        summaries.sort_by_key(|workload| Reverse(workload.memory_bytes));
+    } else {
+        group_by_namespace(&mut summaries);
+    }
     if !filter.is_active() {
         limit_inline_pods(&mut summaries);
     }

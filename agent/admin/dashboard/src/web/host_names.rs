@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use http::uri::Authority;
+use http::uri::{Authority, InvalidUri};
 use http::{StatusCode, header};
 use problems::rows::matches_host_pattern;
 
@@ -25,12 +25,8 @@ pub(crate) async fn refuse_foreign_host(
     if !state.config.is_open_to(request.extensions()) || request.uri().path() == "/metrics" {
         return next.run(request).await;
     }
-    let authority = match request.headers().get(header::HOST) {
-        Some(value) => Authority::try_from(value.as_bytes()).map(Some),
-        None => Ok(request.uri().authority().cloned()),
-    };
-    let host = match authority {
-        Ok(Some(authority)) => authority.host().trim_end_matches('.').to_ascii_lowercase(),
+    let host = match requested_host(&request) {
+        Ok(Some(host)) => host,
         // Browsers always send a host.
         Ok(None) => return next.run(request).await,
         Err(_) => return (StatusCode::BAD_REQUEST, "the header Host is not valid\n").into_response(),
@@ -50,6 +46,18 @@ pub(crate) async fn refuse_foreign_host(
          spec.statusPage.hostNames with: kubectl edit clustersettings cluster\n"
     );
     (StatusCode::FORBIDDEN, message).into_response()
+}
+
+fn requested_host(request: &Request) -> Result<Option<String>, InvalidUri> {
+    let authority = match request.headers().get(header::HOST) {
+        Some(value) => Some(Authority::try_from(value.as_bytes())?),
+        None => request.uri().authority().cloned(),
+    };
+    Ok(authority.map(|authority| authority.host().trim_end_matches('.').to_ascii_lowercase()))
+}
+
+pub(crate) fn has_local_host(request: &Request) -> bool {
+    requested_host(request).is_ok_and(|host| host.as_deref().is_none_or(is_local_host))
 }
 
 /// Whether the host is an address, or a name that only the local network can resolve.

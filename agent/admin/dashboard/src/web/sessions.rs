@@ -89,6 +89,10 @@ impl SessionStore {
     }
 }
 
+pub(crate) fn has_session_cookie(headers: &HeaderMap) -> bool {
+    session_id(headers).is_some()
+}
+
 fn session_id(headers: &HeaderMap) -> Option<u128> {
     let cookies = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
     let mut pairs =

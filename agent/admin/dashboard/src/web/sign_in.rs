@@ -64,6 +64,8 @@ pub(crate) struct TokenClient {
     api: ApiClient,
     /// The last answers of the API, by token.
     reviews: Mutex<HashMap<String, HashMap<RequiredPermission, AccessReview>>>,
+    /// When a review has last timed out.
+    timed_out_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Clone, Copy)]
@@ -74,13 +76,19 @@ struct AccessReview {
 
 impl TokenClient {
     pub(crate) fn new(api: ApiClient) -> Self {
-        Self { api, reviews: Mutex::default() }
+        Self { api, reviews: Mutex::default(), timed_out_at: Mutex::default() }
     }
 
     /// False without a token, and if the API cannot confirm the permission.
     pub(crate) async fn allows(&self, token: Option<&str>, permission: RequiredPermission) -> bool {
         let Some(token) = token else { return false };
         self.has_permission(token, permission).await == Ok(true)
+    }
+
+    /// False if the API cannot tell.
+    pub(crate) async fn has_expired(&self, token: &str) -> bool {
+        let permission = RequiredPermission::List(ListPermission::new("Pod", ""));
+        self.has_permission(token, permission).await == Err(TokenError::Invalid)
     }
 
     /// Returns whether the API gives this token a permission. The result is remembered for a short time.
@@ -144,7 +152,16 @@ impl TokenClient {
 
     async fn create_review(&self, token: &str, path: &str, review: &Value) -> Result<Value, TokenError> {
         let request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
-        let response = self.send_request(request, token, review.to_string().into_bytes()).await?;
+        // A page needs several reviews in turn. If each of them waited for a silent API, the page would count as out of date.
+        if self.timed_out_at.lock().is_some_and(|time| time.elapsed() < REVIEW_TIMEOUT) {
+            return Err(TokenError::ApiUnavailable);
+        }
+        let started_at = Instant::now();
+        let response = self.send_request(request, token, review.to_string().into_bytes()).await;
+        if started_at.elapsed() >= REVIEW_TIMEOUT {
+            *self.timed_out_at.lock() = Some(Instant::now());
+        }
+        let response = response?;
         serde_json::from_slice(&response).map_err(|_| TokenError::ApiUnavailable)
     }
 
@@ -165,7 +182,10 @@ impl TokenClient {
         match timeout(REVIEW_TIMEOUT, self.api.request_bytes(request)).await {
             Ok(Ok(bytes)) => Ok(bytes.to_vec()),
             Ok(Err(ApiError::Status(status))) => Err(match status.code {
-                401 => TokenError::Invalid,
+                401 => {
+                    self.reviews.lock().remove(token);
+                    TokenError::Invalid
+                }
                 403 => TokenError::Forbidden(status.message),
                 500.. => TokenError::ApiUnavailable,
                 _ => TokenError::Refused(status.message),

@@ -115,7 +115,7 @@ async fn stream_that_needs_a_token_ends_after_some_minutes() {
         let dashboard = test_dashboard_with(DashboardConfig { allows_anonymous, ..test_config() });
         let mut stream = dashboard.open_event_stream_with(&[("authorization", "Bearer reader-token")]).await;
         setting.send_replace(stays_open);
-        let rest = async { while stream.next_section().await.is_some() {} };
+        let rest = async { while stream.next_signal().await.is_some() {} };
         timeout(Duration::from_secs(600), rest).await
     };
     assert!(read_to_end(false, false).await.is_ok());

@@ -1,4 +1,4 @@
-//! Tests of the stream that pushes changed sections, and of the watches behind the stream.
+//! Tests of the stream that signals changes, and of the watches behind the stream.
 
 use std::time::Duration;
 
@@ -8,36 +8,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::fake::{WATCH_COUNT, pod_object};
-use crate::{CREATION_TIMESTAMP, SECTIONS, TestDashboard, assert_contains, test_dashboard};
+use crate::{CREATION_TIMESTAMP, TestDashboard, test_dashboard};
 
 #[tokio::test(start_paused = true)]
-async fn only_the_changed_section_is_pushed() {
+async fn burst_of_changes_causes_one_signal_and_a_write_of_raft_none() {
     let dashboard = test_dashboard();
     let mut stream = dashboard.open_event_stream().await;
-    let mut section_names = Vec::new();
-    for _ in 0..SECTIONS.len() {
-        section_names.push(stream.next_section().await.unwrap().0);
-    }
-    assert_eq!(section_names, SECTIONS);
-    dashboard.api.put_object("services", json!({ "metadata": { "namespace": "default", "name": "fresh" } }));
-    let (name, html) = stream.next_section().await.unwrap();
-    assert_eq!(name, "services");
-    assert!(html.contains("fresh"));
-    dashboard.raft.send_modify(|raft| raft.applied = 99_999);
-    assert!(
-        timeout(Duration::from_secs(30), stream.next_section()).await.is_err(),
-        "a write is not a change"
-    );
-    assert_contains(&dashboard.get_text("/raft").await, &["99999", "term 4"]);
-    dashboard.raft.send_modify(|raft| raft.disk_error = Some("no space left".into()));
-    stream.wait_for_section("alerts", "no space left").await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn burst_of_changes_causes_one_push() {
-    let dashboard = test_dashboard();
-    let mut stream = dashboard.open_event_stream().await;
-    stream.wait_for_section("pods", "web-1").await;
+    while timeout(Duration::from_secs(10), stream.next_signal()).await.is_ok() {}
     for index in 0..100 {
         dashboard.api.put_object(
             "pods",
@@ -51,12 +28,9 @@ async fn burst_of_changes_causes_one_push() {
             ),
         );
     }
-    let mut pushes = 0;
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while let Ok(Some((name, _))) = tokio::time::timeout_at(deadline, stream.next_section()).await {
-        pushes += usize::from(name == "pods");
-    }
-    assert_eq!(pushes, 1);
+    assert_eq!(stream.next_signal().await.unwrap(), "data: changed\n\n");
+    dashboard.raft.send_modify(|raft| raft.applied = 99_999);
+    assert!(timeout(Duration::from_secs(30), stream.next_signal()).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,7 +74,7 @@ async fn streams_end_when_the_agent_stops() {
     let TestDashboard { api, raft, router } = test_dashboard();
     let dashboard = TestDashboard { api, raft: watch::Sender::default(), router };
     let mut stream = dashboard.open_event_stream().await;
-    stream.wait_for_section("events", "").await;
+    stream.wait_for_section("pods", "web-1").await;
     drop(raft);
-    while stream.next_section().await.is_some() {}
+    while stream.next_signal().await.is_some() {}
 }

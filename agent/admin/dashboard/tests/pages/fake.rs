@@ -11,7 +11,7 @@ use cluster::raft_status::RaftStatus;
 use dashboard::{DashboardConfig, DashboardSources};
 use machine_monitor::{
     DiskWrites, MachineReport, MountedDisk, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts,
-    StorageHealth, UsageSample,
+    StorageHealth, UsageSample, WorkloadHistory, WorkloadKey, WorkloadMonitor,
 };
 use problem_finder::{MachineReportSource, UsageSource};
 use problem_kinds::ObjectFault;
@@ -36,6 +36,7 @@ pub struct FakeMachineState {
     pub requested_machines: BTreeSet<String>,
     /// While set, no machine answers.
     pub are_machines_silent: bool,
+    pub have_tokens_expired: bool,
     pub report_delay: std::time::Duration,
     /// The machine `pi-102` reports them.
     pub object_faults: Vec<ObjectFault>,
@@ -46,6 +47,8 @@ pub struct FakeMachineState {
     pub ledger: LedgerReport,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
+    /// What `pi-102` remembers.
+    pub workloads: WorkloadMonitor,
     /// The address and the path of each query to the monitoring add-on.
     pub monitoring_requests: Vec<String>,
 }
@@ -134,6 +137,9 @@ fn authenticate(api: &FakeApi, headers: &HeaderMap) -> Result<&'static str, Resp
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "no leader"));
     }
     match headers.get(header::AUTHORIZATION).map(|value| value.as_bytes()) {
+        _ if api.machines.borrow().have_tokens_expired => {
+            Err(failure(StatusCode::UNAUTHORIZED, "Unauthorized"))
+        }
         Some(b"Bearer reader-token") => Ok("reader"),
         Some(b"Bearer tenant-token") => Ok("tenant"),
         Some(b"Bearer guest-token") => Ok("guest"),
@@ -171,6 +177,9 @@ async fn handle_log_request(
     headers: HeaderMap,
 ) -> Response {
     match authenticate(&api, &headers) {
+        Ok("reader") if query.contains_key("endedOn") => {
+            format!("the last lines of {name} on {}\n", query["endedOn"]).into_response()
+        }
         Ok("reader") => {
             let (container, previous) = (&query["container"], &query["previous"]);
             format!("{name} {container} previous={previous}\n<script>alert(1)</script>\n").into_response()
@@ -254,7 +263,7 @@ impl MachineReportSource for FakeMachines {
                 ..ResourceAmounts::default()
             },
             last_hour: (0..60).map(sample).collect(),
-            last_day: (0..96).map(sample).collect(),
+            last_day: (0..96).map(|index| UsageSample { cpu: Some(15), ..sample(index) }).collect(),
             ..MachineReport::default()
         })
     }
@@ -272,6 +281,16 @@ impl UsageSource for FakeMachines {
             last_hour: (0..60).map(sample).collect(),
             last_day: (0..96).map(sample).collect(),
         })
+    }
+
+    async fn fetch_workload_history(
+        &self,
+        node_name: &str,
+        key: &WorkloadKey,
+    ) -> Option<Option<WorkloadHistory>> {
+        let state = self.0.machines.borrow();
+        let history = state.workloads.find_history(key).filter(|_| node_name == "pi-102");
+        (node_name != "pi-101" || state.are_machines_healthy).then_some(history)
     }
 
     /// Each series has the value 42 at the end of the requested period.

@@ -7,6 +7,7 @@ mod authentication;
 mod event_stream;
 #[allow(missing_docs)]
 mod fake;
+mod filter;
 mod machines;
 mod objects;
 mod outages;
@@ -17,6 +18,7 @@ mod routes;
 mod sites;
 mod updates;
 mod usage;
+mod ways_on;
 mod workloads;
 
 use axum::Router;
@@ -33,11 +35,6 @@ use tower::ServiceExt;
 use fake::{FakeApi, node_object, pod_object, test_config, test_raft_status};
 
 const CREATION_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
-/// The sections of the page that change while a user views it.
-const SECTIONS: [&str; 11] = [
-    "alerts", "problems", "headline", "sites", "pods", "nodes", "history", "claims", "devices", "services",
-    "events",
-];
 
 struct TestDashboard {
     api: FakeApi,
@@ -94,15 +91,15 @@ impl TestDashboard {
         read_text(response).await
     }
 
-    async fn open_event_stream(&self) -> SseClient {
+    async fn open_event_stream(&self) -> PageViewer {
         self.open_event_stream_with(&[]).await
     }
 
-    async fn open_event_stream_with(&self, headers: &[(&str, &str)]) -> SseClient {
+    async fn open_event_stream_with(&self, headers: &[(&str, &str)]) -> PageViewer {
         let response = self.send_request_with(Method::GET, "/events", headers, "").await;
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.headers()["content-type"], "text/event-stream");
-        SseClient { body: response.into_body().into_data_stream(), buffer: String::new() }
+        PageViewer { signals: response.into_body().into_data_stream(), router: self.router.clone() }
     }
 }
 
@@ -117,47 +114,36 @@ fn assert_contains(page: &str, texts: &[&str]) {
     }
 }
 
-struct SseClient {
-    body: BodyDataStream,
-    buffer: String,
+/// Follows the overview as `live.js` does.
+struct PageViewer {
+    signals: BodyDataStream,
+    router: Router,
 }
 
-impl SseClient {
-    /// Returns the id and the HTML of the next pushed section. Returns `None` at the end of the stream.
-    async fn next_section(&mut self) -> Option<(String, String)> {
+impl PageViewer {
+    /// Returns `None` at the end of the stream.
+    async fn next_signal(&mut self) -> Option<String> {
         loop {
-            if let Some((frame, rest)) = self.buffer.split_once("\n\n") {
-                let (frame, rest) = (frame.to_owned(), rest.to_owned());
-                self.buffer = rest;
-                if let Some((name, html)) = parse_event(&frame) {
-                    return Some((name, html));
-                }
-                continue;
+            let frame = String::from_utf8(self.signals.next().await?.unwrap().to_vec()).unwrap();
+            if !frame.starts_with(':') {
+                return Some(frame);
             }
-            let chunk = self.body.next().await?.unwrap();
-            self.buffer.push_str(std::str::from_utf8(&chunk).unwrap());
         }
     }
 
-    /// Waits until this section is pushed with this text. Returns its HTML.
-    async fn wait_for_section(&mut self, name: &str, text: &str) -> String {
-        while let Some((section, html)) = self.next_section().await {
-            if section == name && html.contains(text) {
+    /// Waits until the section with this id has this text. Returns its HTML.
+    async fn wait_for_section(&mut self, id: &str, text: &str) -> String {
+        let mut html = String::new();
+        for _ in 0..100 {
+            let page =
+                read_text(self.router.clone().oneshot(Request::new(Body::empty())).await.unwrap()).await;
+            let (_, rest) = page.split_once(&format!(" id=\"{id}\"")).unwrap();
+            html = rest.split("<section").next().unwrap().to_owned();
+            if html.contains(text) {
                 return html;
             }
+            let _ = tokio::time::timeout(std::time::Duration::from_secs(5), self.next_signal()).await;
         }
-        panic!("the stream ended before {name} said {text}");
+        panic!("{text} is not in {html}");
     }
-}
-
-/// Parses a server-sent event. Returns `None` for a comment.
-fn parse_event(frame: &str) -> Option<(String, String)> {
-    let name = frame.lines().find_map(|line| line.strip_prefix("event: "))?.to_owned();
-    let is_valid = frame
-        .lines()
-        .all(|line| line.starts_with("event: ") || line.starts_with("data: ") || line == "data:");
-    assert!(is_valid, "a line escaped from its field: {frame}");
-    let data: Vec<&str> = frame.lines().filter_map(|line| line.strip_prefix("data: ")).collect();
-    assert!(!data.is_empty(), "browsers ignore this event, because it has no data: {frame}");
-    Some((name, data.join("\n")))
 }

@@ -16,7 +16,7 @@ async fn last_known_state_is_shown_while_the_api_is_unavailable() {
     let mut stream = dashboard.open_event_stream().await;
     stream.wait_for_section("pods", "web-1").await;
     dashboard.api.set_down(true);
-    let banner = stream.wait_for_section("alerts", "class=\"banner\"").await;
+    let banner = stream.wait_for_section("alerts", "class=\"banner").await;
     assert!(banner.contains("The API has been unavailable since"), "{banner}");
     assert!(banner.contains("The API answers 503 Refused."), "{banner}");
     let page = dashboard.get_text("/").await;
@@ -29,7 +29,7 @@ async fn last_known_state_is_shown_while_the_api_is_unavailable() {
     stream.wait_for_section("pods", "web-2").await;
     // The other kinds recover later, each after its own retry delay.
     let is_back = async {
-        while dashboard.get_text("/").await.contains("class=\"banner\"") {
+        while dashboard.get_text("/").await.contains("class=\"banner") {
             sleep(Duration::from_millis(100)).await;
         }
     };

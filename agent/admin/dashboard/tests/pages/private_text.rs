@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::fake::{event_object, node_object, pod_object};
 use crate::objects::deployment_object;
-use crate::{CREATION_TIMESTAMP, SECTIONS, TestDashboard, assert_contains, read_text, test_dashboard};
+use crate::{CREATION_TIMESTAMP, TestDashboard, assert_contains, read_text, test_dashboard};
 
 const PATHS: [&str; 7] =
     ["/", "/?q=default", "/api/status", "/metrics", "/pods/default/probe", "/nodes/pi-100", "/nodes/pi-102"];
@@ -67,12 +67,6 @@ async fn messages_need_a_sign_in() {
         assert_contains(&dashboard.get_text(path).await, &["Sign in</a> to see messages"]);
     }
     assert!(!test_dashboard().get_text("/").await.contains("to see the messages"));
-    // The stream is the same for all viewers.
-    let mut stream = dashboard.open_event_stream_with(&[("authorization", "Bearer reader-token")]).await;
-    for _ in SECTIONS {
-        let (_, html) = stream.next_section().await.unwrap();
-        assert!(!html.contains("SECRET"), "{html}");
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -160,6 +160,8 @@ async fn two_weeks_come_only_from_the_service_of_the_addon() {
     let request = dashboard.api.machines.borrow().monitoring_requests[0].clone();
     assert_contains(&request, &["10.0.0.9:8428/api/v1/query_range?", "pod%3D%22web-1%22"]);
     dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
+    assert_contains(&dashboard.get_text(pod_path).await, &["at most 42m"]);
+    tokio::time::sleep(std::time::Duration::from_secs(301)).await;
     assert_contains(&dashboard.get_text(pod_path).await, &["add-on does not answer"]);
 }
 

@@ -12,7 +12,7 @@ fn workload_html<'a>(page: &'a str, key: &str) -> Option<&'a str> {
     rest.split("</details>").next()
 }
 
-fn dashboard_with_workloads() -> TestDashboard {
+pub fn dashboard_with_workloads() -> TestDashboard {
     let dashboard = test_dashboard();
     dashboard.put("deployments", "shop", deployment_object("shop", 3, json!({"readyReplicas": 1})));
     dashboard.put_owned_pod("shop-5d4f9-a", "Running", "ReplicaSet", "shop-5d4f9");

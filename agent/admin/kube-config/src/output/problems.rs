@@ -1,25 +1,34 @@
 //! Writes the list of problems and the last 30 days as text.
 
 use agent_socket::{ListedProblem, ProblemList};
+use anstyle::AnsiColor;
 use auto_backup::format_local_time;
 use problem_kinds::ProblemSeverity;
 use resources::values::time::format_duration_without_years;
 
+use super::paint;
 use super::table::align_columns;
 
 const MAX_HISTORY_LINES: usize = 5;
+
+pub(crate) fn format_problem_count(list: &ProblemList) -> String {
+    let is_urgent =
+        |problem: &&ListedProblem| !problem.is_muted && problem.severity != ProblemSeverity::Advice;
+    match list.problems.iter().filter(is_urgent).count() {
+        0 if list.is_complete && list.silent_nodes.is_empty() => {
+            paint("Needs attention: nothing", AnsiColor::Green)
+        }
+        0 => paint("Needs attention: unknown", AnsiColor::Yellow),
+        count => paint(&format!("Needs attention: {count}"), AnsiColor::Red),
+    }
+}
 
 /// Advice and muted problems have their own paragraphs, and do not count as needing attention.
 pub(crate) fn format_problem_list(list: &ProblemList) -> String {
     let (muted, unmuted): (Vec<_>, Vec<_>) = list.problems.iter().partition(|problem| problem.is_muted);
     let (advice, urgent): (Vec<_>, Vec<_>) =
         unmuted.into_iter().partition(|problem| problem.severity == ProblemSeverity::Advice);
-    let count = match urgent.len() {
-        0 if list.is_complete && list.silent_nodes.is_empty() => "nothing".to_owned(),
-        0 => "unknown".to_owned(),
-        count => count.to_string(),
-    };
-    let mut lines = vec![format!("Needs attention: {count}")];
+    let mut lines = vec![format_problem_count(list)];
     if !list.is_complete {
         lines.push("The list may be incomplete or outdated, because the API has not answered.".to_owned());
     }
@@ -41,7 +50,13 @@ pub(crate) fn format_problem_list(list: &ProblemList) -> String {
 fn format_headline(problem: &ListedProblem) -> String {
     let tense = if problem.is_unconfirmed { "was " } else { "" };
     let since = problem.since.map(|time| format!(" (since {})", format_local_time(time)));
-    format!("* [{tense}{}] {}{}", problem.severity, problem.headline, since.unwrap_or_default())
+    let line = format!("* [{tense}{}] {}{}", problem.severity, problem.headline, since.unwrap_or_default());
+    match problem.severity {
+        _ if problem.is_muted => line,
+        ProblemSeverity::Advice => line,
+        ProblemSeverity::Down if !problem.is_unconfirmed => paint(&line, AnsiColor::Red),
+        ProblemSeverity::Down | ProblemSeverity::AtRisk => paint(&line, AnsiColor::Yellow),
+    }
 }
 
 pub(crate) fn format_problem(problem: &ListedProblem) -> String {

@@ -1,6 +1,7 @@
 //! The one list of the cluster's problems, as commands and notifications get it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use problem_kinds::{ProblemSeverity, Remedy, RemedyCommand, UpdateImpact};
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,26 @@ pub struct ProblemList {
     /// The open problems whose object or data was deleted or stopped instead of repaired.
     #[serde(skip)]
     pub given_up_ids: BTreeSet<String>,
+    /// How long nodes and workloads have been down. The rules find an outage later than it begins.
+    #[serde(skip)]
+    pub down_times: BTreeMap<ProblemObject, Duration>,
+    /// Only the list for commands has the nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeOverview>,
+}
+
+/// A row in the table of `kube-config info`. The load is that of the last minute, and is unknown for a silent node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeOverview {
+    pub name: String,
+    pub status: String,
+    pub is_ready: bool,
+    pub addresses: Vec<String>,
+    pub pods: usize,
+    pub cpu_percent: Option<u8>,
+    pub memory_percent: Option<u8>,
+    pub disk_percent: Option<u8>,
 }
 
 /// One cause, with the objects that it affects.

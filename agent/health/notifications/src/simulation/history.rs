@@ -32,6 +32,17 @@ fn outage_has_its_duration_across_leaders_and_is_shown_for_30_days() {
 }
 
 #[test]
+fn outage_of_a_minute_is_listed() {
+    let mut cluster = SimulatedCluster::new();
+    cluster.set_problems([1]);
+    cluster.run(1);
+    cluster.set_problems([]);
+    cluster.run(10);
+    let durations = Vec::from_iter(cluster.shown_list.history.iter().map(|entry| entry.duration_seconds));
+    assert_eq!((durations, cluster.writes), (vec![Some(60)], 1));
+}
+
+#[test]
 fn power_cut_of_all_nodes_is_one_entry_whose_time_follows_the_time_server() {
     let mut cluster = SimulatedCluster::new();
     cluster.facts = vec![power_cut("a"), power_cut("b")];

@@ -1,7 +1,7 @@
 //! Rows of the pods table. The status column shows a container's reason if there is one, otherwise the phase,
 //! as `kubectl get pods` does.
 
-use api_client::pod::{controller_of, is_pod_ready};
+use api_client::pod::{controller_of, deployment_name, is_pod_ready};
 use api_client::selector::{Labels, pod_spec_allows_node};
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodSpec, PodStatus};
 use machine_monitor::PodUsageSample;
@@ -74,7 +74,6 @@ pub struct PodOwner {
     pub kind: String,
     pub name: String,
     uid: String,
-    /// A Deployment names its ReplicaSets after itself and the label `pod-template-hash`.
     pub deployment_name: Option<String>,
 }
 
@@ -82,14 +81,11 @@ impl PodOwner {
     /// Returns `None` for a static pod, which belongs to its node.
     pub fn new(pod: &Pod) -> Option<Self> {
         let owner = controller_of(&pod.metadata).filter(|owner| owner.kind != "Node")?;
-        let hash = pod.metadata.labels.as_ref().and_then(|labels| labels.get("pod-template-hash"));
-        let hash = hash.filter(|_| owner.kind == "ReplicaSet");
-        let deployment_name = hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
         Some(Self {
             kind: sanitize_name(&owner.kind),
             name: sanitize_name(&owner.name),
             uid: sanitize_name(&owner.uid),
-            deployment_name: deployment_name.map(sanitize_name),
+            deployment_name: deployment_name(pod).map(sanitize_name),
         })
     }
 }

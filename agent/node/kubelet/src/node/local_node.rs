@@ -17,6 +17,7 @@ use devices::DeviceManager;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use kube_core::{Resource, ResourceExt};
 use local_volumes::{LocalVolumes, VolumeCopyService};
+use machine_monitor::WorkloadMonitor;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -52,6 +53,7 @@ pub struct LocalNode {
     pub(crate) capacity: NodeCapacity,
     pub(crate) cpu_usage_history: CpuUsageHistory,
     pub(crate) counters: Arc<KubeletCounters>,
+    pub(crate) workloads: WorkloadMonitor,
     has_listed_pods: AtomicBool,
     /// New pods are rejected, because all pods of the node are being terminated.
     is_shutting_down: AtomicBool,
@@ -130,6 +132,7 @@ impl LocalNode {
             client,
             runtime: Arc::new(InstrumentedRuntime { runtime, counters: counters.clone() }),
             counters,
+            workloads: WorkloadMonitor::default(),
             network,
             recorder,
             services: ObjectStore::default(),

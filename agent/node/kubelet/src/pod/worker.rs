@@ -28,6 +28,7 @@ use crate::container::resources::ContainerResources;
 use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedContainer};
 use crate::error_message::ErrorMessage;
 use crate::metrics::counters::PodOperation;
+use crate::metrics::workload_usage::record_ended_container;
 use crate::node::local_node::{LocalNode, PodUpdate};
 use crate::node::resize::{self, PendingResize, ResizableResources};
 use crate::node::{pod_cgroups, shutdown};
@@ -490,12 +491,13 @@ impl PodWorker {
 
     /// Waits for the container's exit in the background, and reports it.
     fn watch_for_exit(&mut self, name: &str, id: &str) {
-        let (node, dir) = (self.node.clone(), self.pod_dir.clone());
+        let (node, pod, dir) = (self.node.clone(), self.pod.clone(), self.pod_dir.clone());
         let (name, id) = (name.to_owned(), id.to_owned());
         let container = self.find_container(&name);
         self.spawn_task(async move {
             let exit = node.runtime.wait_for_exit(&id).await;
             let termination = start::describe_termination(&node, &dir, container.as_ref(), &id, exit).await;
+            record_ended_container(&node, &pod, &name, &termination).await;
             StateMachineEvent::ContainerExited { container: name, termination }
         });
     }

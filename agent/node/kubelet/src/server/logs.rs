@@ -424,7 +424,7 @@ fn find_last_lines(path: &Path, line_count: u64) -> io::Result<(u64, u64)> {
     Ok((found_count + u64::from(size > 0), 0))
 }
 
-/// Returns the end of a log, for use as a termination message.
+/// Returns the end of a log, for a termination message and for the page of a workload.
 pub fn read_log_tail(path: &Path) -> String {
     let mut output = Vec::new();
     let options = LogQuery::default();

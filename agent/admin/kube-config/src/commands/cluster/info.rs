@@ -1,11 +1,12 @@
 //! `kube-config info`: prints facts about the machine and the node. Without an agent it only prints the
 //! machine's.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{AgentInfo, AgentRole, ProblemList, ProblemQuery, call_agent, describe_age};
+use agent_socket::{AgentInfo, AgentRole, NodeOverview, ProblemList, ProblemQuery, call_agent, describe_age};
+use anstyle::AnsiColor;
 use anyhow::Result;
 use auto_backup::format_local_time;
 use problem_kinds::NodeFault;
@@ -15,8 +16,12 @@ use tokio::time::timeout;
 use upgrade::CardSystem;
 
 use crate::agent_request::request_agent_info;
+use crate::commands::machine::first_boot::ERRORS_FILE;
+use crate::host::agent_settings::AgentSettings;
 use crate::output::json::print_json;
-use crate::output::problems::{format_history, format_problem_list};
+use crate::output::paint;
+use crate::output::problems::{format_history, format_problem_count, format_problem_list};
+use crate::output::table::align_columns;
 
 /// The agent needs at most three seconds for the list, unless the machine is overloaded.
 const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -126,6 +131,7 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
     match tokio::join!(request_agent_info(socket), request_problems(socket)) {
         (Ok(info), problems) => {
             print_node_info(&info);
+            print_setup_errors();
             if info.role.is_in_cluster() {
                 print_cluster_state(problems.as_ref());
             }
@@ -133,6 +139,51 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
         (Err(error), _) => println!("agent: {error}"),
     }
     Ok(())
+}
+
+/// Prints the lines for a login.
+pub(crate) async fn print_brief_info(socket: &Path) {
+    let (Ok(info), problems) = tokio::join!(request_agent_info(socket), request_problems(socket)) else {
+        return println!("The agent does not run yet. If that lasts, type: systemctl status bramble");
+    };
+    let port = AgentSettings::load(Path::new("/")).unwrap_or_default().status_port;
+    println!("node: {}\naddress: {}\nrole: {}", info.node, format_addresses(&info), info.role);
+    if let Some(address) = info.addresses.first() {
+        println!("status page: http://{}/", SocketAddr::new(*address, port));
+    }
+    print_setup_errors();
+    if info.role.is_in_cluster() {
+        println!("{}", problems.as_ref().map_or("Needs attention: unknown".to_owned(), format_problem_count));
+    } else {
+        println!("\n  kube-config enable-master        makes this node the first of a cluster");
+        println!("  kube-config enable-worker <ip>   joins the cluster of the node with this address");
+    }
+}
+
+fn print_setup_errors() {
+    if let Ok(text) = std::fs::read_to_string(Path::new("/boot").join(ERRORS_FILE)) {
+        println!("\n{}", paint(text.trim_end(), AnsiColor::Yellow));
+    }
+}
+
+fn format_addresses(info: &AgentInfo) -> String {
+    let addresses: Vec<String> = info.addresses.iter().map(ToString::to_string).collect();
+    if addresses.is_empty() { "unknown".into() } else { addresses.join(" ") }
+}
+
+fn print_nodes(nodes: &[NodeOverview]) {
+    let percent = |value: Option<u8>| value.map_or("unknown".to_owned(), |value| format!("{value} %"));
+    let header = ["NODE", "STATUS", "ADDRESS", "PODS", "CPU", "MEMORY", "DISK"].map(str::to_owned);
+    let rows = nodes.iter().map(|node| {
+        let [cpu, memory, disk] = [node.cpu_percent, node.memory_percent, node.disk_percent].map(percent);
+        let address = node.addresses.first().cloned().unwrap_or_default();
+        [node.name.clone(), node.status.clone(), address, node.pods.to_string(), cpu, memory, disk]
+    });
+    let lines = align_columns(std::iter::once(header).chain(rows));
+    println!("\n{}", lines[0]);
+    for (line, node) in lines[1..].iter().zip(nodes) {
+        println!("{}", paint(line, if node.is_ready { AnsiColor::Green } else { AnsiColor::Red }));
+    }
 }
 
 /// Returns `None` if the node does not run in a cluster, or if its agent is too old or too slow.
@@ -148,6 +199,10 @@ fn print_cluster_state(list: Option<&ProblemList>) {
     };
     if let Some(time) = list.restore_proved_at {
         println!("last test restore: {}", format_local_time(time));
+    }
+    // Without a leader, the rows would show the last known state as the present one.
+    if list.is_complete && !list.nodes.is_empty() {
+        print_nodes(&list.nodes);
     }
     if let Some(history) = format_history(list) {
         println!("\n{history}");
@@ -207,8 +262,7 @@ fn format_gigabytes(kib: u64) -> String {
 fn print_node_info(info: &AgentInfo) {
     println!("kubernetes server version: {}", info.kubernetes);
     println!("node: {}", info.node);
-    let addresses: Vec<String> = info.addresses.iter().map(ToString::to_string).collect();
-    println!("address: {}", if addresses.is_empty() { "unknown".into() } else { addresses.join(" ") });
+    println!("address: {}", format_addresses(info));
     println!("role: {}", info.role);
     if info.role.is_in_cluster() {
         println!(

@@ -7,6 +7,8 @@
 //! Every later boot looks for [`edits`]. Those of the [`access`] settings also apply in a cluster. Other edits
 //! repeat the first boot until the node is in a cluster, and are reported afterwards.
 //!
+//! Of a file with [`mistakes`], only the settings apply with which the owner reaches the node.
+//!
 //! The order of the writes makes a power cut harmless: configuration files, pending setup, marker, card.
 //! Without the marker, the next boot repeats everything. With it, the next boot removes secrets that are
 //! still on the card. Secrets also leave a file that is not applied ([`card_secrets`]).
@@ -24,6 +26,7 @@ mod card_secrets;
 mod console_password;
 mod edits;
 mod imager;
+mod mistakes;
 mod node_data;
 mod plan;
 #[cfg(test)]
@@ -45,7 +48,7 @@ use crate::commands::cluster::addresses::set_missing_cluster_address;
 use crate::host::files::{STATE_DIRECTORY, read_if_exists, remove_file, replace_file};
 use crate::host::loaded_images;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
-pub(crate) use apply::{SETTINGS_FILE, read_settings_file};
+pub(crate) use apply::{ERRORS_FILE, SETTINGS_FILE, read_settings_file};
 use plan::PendingSetup;
 
 const APPLIED_SETTINGS_FILE: &str = "applied.toml";
@@ -94,15 +97,20 @@ pub(crate) async fn run(args: &FirstBootArgs, socket: &Path, confirmation: Confi
                     changes of address, cluster_secret, labels and registries.";
         confirm_destruction(confirmation, loss)?;
     }
-    let hostname = match apply_card_settings(&args.boot, &args.root, args.again)? {
-        Some(hostname) => hostname,
-        None => return Ok(()),
+    let result = apply_card_settings(&args.boot, &args.root, args.again);
+    let hostname = match &result {
+        Ok(hostname) => hostname.clone(),
+        Err(_) => {
+            mistakes::ensure_hostname(&args.root).inspect_err(|error| eprintln!("warning: {error:#}")).ok()
+        }
     };
-    if args.root == Path::new("/") {
-        rustix::system::sethostname(hostname.as_bytes()).context("setting the hostname")?;
+    if let Some(hostname) = hostname {
+        if args.root == Path::new("/") {
+            rustix::system::sethostname(hostname.as_bytes()).context("setting the hostname")?;
+        }
+        println!("This node is {hostname}.");
     }
-    println!("This node is {hostname}.");
-    Ok(())
+    result.map(drop)
 }
 
 fn check_settings_file(file: &Path, boot: &Path, root: &Path) -> Result<()> {
@@ -151,7 +159,13 @@ fn reject_wifi_without_hardware(text: &str, root: &Path, parsed_settings: &mut P
     let is_wifi_key = |line: &str| line.trim_start_matches([' ', '\t', '[']).starts_with("wifi");
     let line = text.lines().position(is_wifi_key).map_or(0, |index| index + 1);
     let message = "this card's system is for a board without Wi-Fi: remove the section".to_owned();
-    parsed_settings.problems.push(SettingsProblem { line, field: "wifi".to_owned(), what: message });
+    let public_text = format!("wifi: {message}");
+    parsed_settings.problems.push(SettingsProblem {
+        line,
+        field: "wifi".to_owned(),
+        what: message,
+        public_text,
+    });
 }
 
 /// Machines that do not run from a Bramble card are assumed to have Wi-Fi.
@@ -161,7 +175,7 @@ fn has_wifi(root: &Path) -> bool {
 
 fn format_problems(name: &str, parsed_settings: &ParsedSettings) -> String {
     let lines: Vec<String> = parsed_settings.problems.iter().map(|problem| format!("  {problem}")).collect();
-    format!("{name} has mistakes; nothing was changed:\n{}", lines.join("\n"))
+    format!("{name} has mistakes:\n{}", lines.join("\n"))
 }
 
 /// Applies the settings of the card, or their changes. Returns the hostname if all settings were applied.
@@ -180,9 +194,13 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     if let Err(error) = card_secrets::clean_editor_backups(boot, root, &known_secrets) {
         eprintln!("warning: cannot remove the secrets from the backups of {SETTINGS_FILE}: {error:#}");
     }
-    let text = read_settings_file(boot)
-        .map_err(|error| card_secrets::report_unreadable_file(boot, root, &sys::format_error_chain(&error)))?
-        .unwrap_or_default();
+    mistakes::publish(root, []);
+    let text = read_settings_file(boot).map_err(|error| {
+        let problem = sys::format_error_chain(&error);
+        mistakes::publish(root, [problem.clone()]);
+        card_secrets::report_unreadable_file(boot, root, &problem)
+    })?;
+    let text = text.unwrap_or_default();
     let mut parsed_settings = card_secrets::parse_with_stored_secrets(&text, root, &known_secrets);
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     if let Some(applied_text) = applied_text.as_deref().filter(|_| !reapply) {
@@ -199,7 +217,7 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
         }
     }
     if !parsed_settings.problems.is_empty() {
-        return Err(card_secrets::report_mistakes(boot, root, &text, &parsed_settings));
+        return Err(mistakes::handle_mistakes(boot, root, &text, &parsed_settings));
     }
     let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
     let new_import = imager::import_from_card(boot, root);
@@ -281,7 +299,7 @@ pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<Hardware
     let is_relevant = |field: &str| ["", "hardware"].contains(&field.split('.').next().unwrap_or_default());
     parsed_settings.problems.retain(|problem| is_relevant(&problem.field));
     if !parsed_settings.problems.is_empty() {
-        bail!("{}", format_problems(SETTINGS_FILE, &parsed_settings));
+        bail!("{}\nNothing was changed.", format_problems(SETTINGS_FILE, &parsed_settings));
     }
     let imported_settings = imager::load_imported_settings(&root.join(STATE_DIRECTORY))?.unwrap_or_default();
     let settings = parsed_settings
@@ -335,6 +353,7 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
     if let Some(disk) = setup.as_ref().and_then(|setup| setup.data_disk.as_ref())
         && let Err(error) = node_data::set_up_data_disk(disk, &args.root, socket).await
     {
+        mistakes::publish(&args.root, ["data_disk: the node cannot move its data to this disk".to_owned()]);
         return Err(report_problem(&args.boot, &format!("data_disk: {error:#}")));
     }
     let is_refusal = |error: &anyhow::Error| {
@@ -354,9 +373,13 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
         return Ok(());
     };
     if let Err(error) = enable_role(&setup, socket).await {
+        let mistake =
+            "role: the node cannot create or join the cluster yet, and tries again every ten seconds";
+        mistakes::publish(&args.root, [mistake.to_owned()]);
         return Err(report_problem(&args.boot, &format!("{error:#}\n(This is tried again until it works.)")));
     }
     remove_file(&path)?;
+    mistakes::publish(&args.root, []);
     refusal_message.iter().for_each(|problem| eprint!("{problem}"));
     let skipped_settings = imager::load_imported_settings(&args.root.join(STATE_DIRECTORY))?
         .as_ref()

@@ -6,6 +6,7 @@ use axum::body::Body;
 use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 use resources::Subresource;
+use resources::validation::names::validate_dns_subdomain;
 use serde_json::{Value, json};
 
 use crate::admission::AdmissionOperation;
@@ -46,6 +47,10 @@ impl KubeletProxy {
         request: Request<Body>,
     ) -> Result<Response<Body>> {
         let (pod_name, query) = (context.target.name(), &context.query);
+        if let Some(host) = query.get("endedOn").filter(|_| subresource == Subresource::Log) {
+            let path = self.ended_log_path(&context.target, request.uri())?;
+            return convert_kubelet_error(self.forward_to_node(host, path, request).await?).await;
+        }
         let pod = self.verbs.get(&context.target)?;
         let path = kubelet_path(&pod, subresource, query, request.uri())?;
         if let Some((kind, options)) = connect_options(subresource, query) {
@@ -62,6 +67,28 @@ impl KubeletProxy {
         if host.is_empty() {
             return Err(Status::bad_request(format!("pod {pod_name} does not have a host assigned")));
         }
+        let response = self.forward_to_node(host, path, request).await?;
+        if subresource == Subresource::Log { convert_kubelet_error(response).await } else { Ok(response) }
+    }
+
+    /// The kubelet's path for the last lines of a container whose pod may no longer exist.
+    fn ended_log_path(&self, pod: &ResourceTarget, uri: &Uri) -> Result<Uri> {
+        let name = pod.name();
+        // The name becomes a part of the path, and no stored object has confirmed it.
+        if !validate_dns_subdomain(name).is_empty() {
+            return Err(Status::bad_request(format!("{name:?} is not the name of a pod")));
+        }
+        let namespaces = ResourceTarget::builtin_collection("", "namespaces", None)?;
+        let namespace =
+            self.verbs.get(&namespaces.with_name(pod.namespace.as_deref().unwrap_or_default()))?;
+        let created_at: jiff::Timestamp =
+            str_at(&namespace, "/metadata/creationTimestamp").parse().map_err(Status::internal_error)?;
+        let (namespace, since, query) =
+            (object_name(&namespace), created_at.as_second(), uri.query().unwrap_or_default());
+        format!("/endedLogs/{namespace}/{name}/{since}?{query}").parse().map_err(Status::internal_error)
+    }
+
+    async fn forward_to_node(&self, host: &str, path: Uri, request: Request<Body>) -> Result<Response<Body>> {
         let node = ResourceTarget::builtin_collection("", "nodes", None)?.with_name(host);
         let node = self.verbs.get(&node)?;
         let dial_error = |e: &dyn std::fmt::Display| {
@@ -69,8 +96,7 @@ impl KubeletProxy {
         };
         crate::request::RequestAccount::current().begin_external_call()?;
         let stream = self.kubelets.connect(&node).await.map_err(|e| dial_error(&e))?;
-        let response = forward_request(stream, request, path, host, &dial_error).await?;
-        if subresource == Subresource::Log { convert_kubelet_error(response).await } else { Ok(response) }
+        forward_request(stream, request, path, host, &dial_error).await
     }
 
     /// Fetches JSON from a node's kubelet for the API server itself.

@@ -152,15 +152,14 @@ async fn metrics_follow_a_pod_until_it_is_removed() {
 #[tokio::test]
 async fn usage_of_a_pod_adds_swap_to_its_metrics_and_needs_both_counters() {
     let server = start_server_with_stats().await;
-    let name = crate::WorkloadName { namespace: "default".into(), name: "q".into() };
-    let usage = server.kubelet.read_pod_usage().await[&name];
-    assert_eq!((usage.cpu_nanos, usage.working_set_bytes), (1_500_000_000, 700 + 50));
+    let usage = server.kubelet.read_pod_counters().await.into_iter().find(|pod| pod.name == "q").unwrap();
+    assert_eq!((usage.cpu_seconds, usage.memory_bytes), (1.5, 700 + 50));
     let (_, text) = get_path(&server, "/metrics/resource").await;
     assert_eq!(find_samples(&text, "pod_cpu_usage_seconds_total", r#"pod="q""#), [1.5]);
     assert_eq!(find_samples(&text, "pod_memory_working_set_bytes", r#"pod="q""#), [700.0]);
 
     server.runtime.lock_state().cgroup_stats.working_set_bytes = None;
-    assert!(server.kubelet.read_pod_usage().await.is_empty());
+    assert!(server.kubelet.read_pod_counters().await.is_empty());
 }
 
 #[tokio::test]

@@ -95,6 +95,26 @@ pub fn apply_changes(
     Ok(true)
 }
 
+/// Applies the settings that `valid` has, and keeps the others as they were last applied. With `keeps_keys`, no key is removed.
+pub fn apply_valid_settings(
+    root: &Path,
+    valid: CardNodeSettings,
+    keeps_keys: bool,
+    defaults: &CardNodeSettings,
+) -> Result<()> {
+    let AccessRecord { applied, pending, ignored } = read_state_file(&record_path(root)).unwrap_or_default();
+    if ignored.is_some() {
+        return Ok(());
+    }
+    let applied = pending.unwrap_or(applied).with_defaults(&CardNodeSettings::default());
+    let mut wanted = CardNodeSettings { console: None, ..valid }.with_defaults(applied.clone());
+    if keeps_keys {
+        wanted.ssh_keys.retain(|key| !applied.ssh_keys.contains(key));
+        wanted.ssh_keys.splice(..0, applied.ssh_keys);
+    }
+    apply_changes(root, &wanted, defaults).map(drop)
+}
+
 /// Authorizes these keys too, even if the owner has removed them on the node.
 pub fn add_missing_keys(root: &Path, keys: &[String]) -> Result<()> {
     update_authorized_keys(root, &[], keys)

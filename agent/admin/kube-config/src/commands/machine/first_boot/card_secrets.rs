@@ -9,8 +9,8 @@ use anyhow::Result;
 use card_settings::{ParsedSettings, blank_secrets, decode_settings_file};
 
 use super::{
-    SETTINGS_FILE, apply, format_problems, imager, parse_settings, parse_settings_with_secrets,
-    read_state_file, report_problem,
+    SETTINGS_FILE, apply, imager, parse_settings, parse_settings_with_secrets, read_state_file,
+    report_problem,
 };
 use crate::host::files::{STATE_DIRECTORY, replace_file};
 
@@ -44,13 +44,8 @@ pub fn parse_with_stored_secrets(
         .unwrap_or(parsed)
 }
 
-/// Moves the secrets from the card to the node, writes the mistakes to the card, and returns them as an error.
-pub fn report_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> anyhow::Error {
-    let problems = format_problems(SETTINGS_FILE, parsed);
-    // A problem without a field is a syntax error, after which the position of a secret is unknown.
-    if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
-        return report_unreadable_file(boot, root, &problems);
-    }
+/// Moves the secrets of a file that parses from the card to the node, writes `problems` to the card, and returns them as an error.
+pub fn report_mistakes(boot: &Path, root: &Path, text: &str, problems: &str) -> anyhow::Error {
     let note = match move_secrets(boot, root, text) {
         Ok(()) => {
             "The node has removed the passwords and secrets from the file, and keeps them for the corrected \
@@ -69,7 +64,9 @@ pub fn report_unreadable_file(boot: &Path, root: &Path, problem: &str) -> anyhow
     }
     report_problem(
         boot,
-        &format!("{problem}\nThe file is untouched, so it still holds its passwords and secrets."),
+        &format!(
+            "{problem}\nNothing was applied. The file is untouched, so it still holds its passwords and secrets."
+        ),
     )
 }
 

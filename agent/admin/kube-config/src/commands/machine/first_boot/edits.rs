@@ -11,7 +11,8 @@ use card_settings::{CardNodeSettings, ImagerSettings, ParsedSettings, blank_secr
 
 use super::access::{self, ACCESS_KEYS};
 use super::apply::apply_file;
-use super::card_secrets::{PENDING_SECRETS_FILE, read_pending_secrets, report_mistakes};
+use super::card_secrets::{PENDING_SECRETS_FILE, read_pending_secrets};
+use super::mistakes::handle_mistakes;
 use super::plan::plan_wifi_file;
 use super::{
     APPLIED_SETTINGS_FILE, CombinedSettings, PENDING_SETUP_FILE, SECRETS_FILE, SETTINGS_FILE,
@@ -55,7 +56,7 @@ impl EditedFile<'_> {
         }
         // `kube-config hardware` reports the mistakes in its table.
         if self.parsed.problems.iter().any(|problem| top_level_key(&problem.field) != "hardware") {
-            return Err(report_mistakes(boot, self.root, self.text, self.parsed));
+            return Err(handle_mistakes(boot, self.root, self.text, self.parsed));
         }
         let blank_text = blank_secrets(self.text, &self.parsed.secret_spans);
         let unapplied_path = state_directory.join(UNAPPLIED_SECRETS_FILE);
@@ -142,7 +143,7 @@ impl EditedFile<'_> {
     }
 }
 
-fn top_level_key(field: &str) -> &str {
+pub fn top_level_key(field: &str) -> &str {
     field.split('.').next().unwrap_or_default()
 }
 

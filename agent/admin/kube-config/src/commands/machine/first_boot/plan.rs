@@ -8,6 +8,7 @@ use card_settings::{
 };
 use serde::{Deserialize, Serialize};
 
+pub const HOSTNAME_FILE: &str = "etc/hostname";
 pub const WIFI_CONFIG_FILE: &str = "etc/bramble/wifi.conf";
 const NETWORK_CONFIG_FILE: &str = "etc/systemd/network/10-bramble.network";
 const NO_CONSOLE_FILE: &str = "etc/bramble/no-console";
@@ -52,15 +53,10 @@ pub fn plan_first_boot(
     unique_suffix: &str,
     kept_agent_settings: toml::Table,
 ) -> Result<FirstBootPlan, toml::ser::Error> {
-    let hostname = settings.hostname.clone().unwrap_or_else(|| format!("bramble-{unique_suffix}"));
-    let hosts =
-        format!("127.0.0.1 localhost\n127.0.1.1 {hostname}\n::1 localhost ip6-localhost ip6-loopback\n");
-    let file = |path, content, mode| PlannedFile { path, content, mode };
-    let mut files = vec![
-        file("etc/hostname", Some(format!("{hostname}\n")), 0o644),
-        file("etc/hosts", Some(hosts), 0o644),
-        file(AGENT_CONFIG_FILE, Some(agent_config(settings, kept_agent_settings)?), 0o600),
-    ];
+    let hostname = hostname_or_default(settings.hostname.as_deref(), unique_suffix);
+    let mut files = Vec::from(plan_hostname_files(&hostname));
+    let content = Some(agent_config(settings, kept_agent_settings)?);
+    files.push(PlannedFile { path: AGENT_CONFIG_FILE, content, mode: 0o600 });
     files.extend(plan_access_files(settings));
     let zone = settings.timezone.as_deref().unwrap_or("Etc/UTC");
     Ok(FirstBootPlan {
@@ -74,6 +70,17 @@ pub fn plan_first_boot(
             cluster_address: settings.cluster_address,
         },
     })
+}
+
+pub fn hostname_or_default(hostname: Option<&str>, unique_suffix: &str) -> String {
+    hostname.map_or_else(|| format!("bramble-{unique_suffix}"), str::to_owned)
+}
+
+pub fn plan_hostname_files(hostname: &str) -> [PlannedFile; 2] {
+    let hosts =
+        format!("127.0.0.1 localhost\n127.0.1.1 {hostname}\n::1 localhost ip6-localhost ip6-loopback\n");
+    let file = |path, content| PlannedFile { path, content: Some(content), mode: 0o644 };
+    [file("etc/hosts", hosts), file(HOSTNAME_FILE, format!("{hostname}\n"))]
 }
 
 /// Returns the files for Wi-Fi, the static address and the console, always in the same order.

@@ -237,14 +237,74 @@ fn wifi_settings_are_refused_for_boards_without_wifi() {
 }
 
 #[test]
-fn invalid_file_changes_nothing_and_is_reported_on_the_card() {
+fn invalid_file_gives_no_role_and_is_reported_on_the_card() {
     let card = FirstBootTestCard::new(Some("hostname = \"node1\"\nrole = \"boss\"\n"));
     assert!(card.run_first_boot().unwrap_err().to_string().contains("line 2: role: "));
     assert!(card.read_text("boot/bramble-errors.txt").contains("line 2: role: "));
-    assert!(!card.exists("root/etc/hostname") && !card.exists("root/var"));
+    assert!(!card.exists("root/var/lib/bramble-first-boot/setup.json"));
     fs::write(card.boot_path().join("bramble.toml"), "hostname = \"node1\"\n").unwrap();
     assert_eq!(card.run_first_boot().unwrap().as_deref(), Some("node1"));
     assert!(!card.exists("boot/bramble-errors.txt"), "the report is removed after the correction");
+    assert!(!card.root_path().join(agent_socket::PUBLIC_MISTAKES_FILE).exists());
+}
+
+#[test]
+fn only_the_name_the_keys_and_the_networks_apply_despite_a_mistake() {
+    let text = format!("console = false\n{}", FILE_WITH_ALL_SETTINGS.replace("Europe/Helsinki", "Mars"));
+    let card = FirstBootTestCard::new(Some(&text));
+    // The second boot finds the secrets blanked.
+    for _ in 0..2 {
+        card.run_first_boot().unwrap_err();
+        assert_eq!(card.read_text("root/etc/hostname"), "node2\n");
+        assert!(card.read_text("root/etc/ssh/authorized_keys/root").contains("me@laptop"));
+        assert!(card.read_text("root/etc/bramble/wifi.conf").contains("pass\"word1"));
+        assert!(card.read_text("root/etc/systemd/network/10-bramble.network").contains("192.168.1.103/24"));
+        for path in
+            ["etc/bramble/config.toml", "etc/bramble/no-console", "var/lib/bramble-first-boot/setup.json"]
+        {
+            assert!(!card.root_path().join(path).exists(), "{path}");
+        }
+    }
+}
+
+#[test]
+fn file_that_does_not_parse_leaves_the_default_name() {
+    let card = FirstBootTestCard::new(Some(&FILE_WITH_ALL_SETTINGS.replace("[labels]", "[labels")));
+    card.run_first_boot().unwrap_err();
+    assert_eq!(mistakes::ensure_hostname(&card.root_path()).unwrap(), "bramble-012345");
+    assert!(!card.exists("root/etc/ssh/authorized_keys/root") && !card.exists("root/etc/bramble/wifi.conf"));
+}
+
+#[test]
+fn public_mistakes_have_their_lines_and_no_text_of_the_file() {
+    let lines = Vec::from_iter(FILE_WITH_ALL_SETTINGS.lines());
+    let mut texts = Vec::new();
+    for (index, (key, _)) in
+        lines.iter().enumerate().filter_map(|(index, line)| Some((index, line.split_once(" = ")?)))
+    {
+        let values = [
+            "\"hunter2 !\"",
+            "\"worker hunter2\"",
+            "[\"hunter2 !\"]",
+            "{ hunter2 = 1 }",
+            "hunter2",
+            "\"hunter2",
+        ];
+        let wrong_lines = values.map(|value| format!("{key} = {value}")).into_iter();
+        for line in wrong_lines
+            .chain(["hunter2 = 1", "\"hunter2 !\" = \"x\"", "[registries.\"hunter2 !\"]"].map(str::to_owned))
+        {
+            texts.push([&lines[..index], &[line.as_str()], &lines[index + 1..]].concat().join("\n"));
+        }
+    }
+    let problems = Vec::from_iter(texts.iter().flat_map(|text| parse_text(text).problems));
+    assert!(problems.iter().any(|problem| problem.what.contains("hunter2")));
+    assert_eq!(problems.iter().find(|problem| problem.public_text.contains("hunter2")), None);
+
+    let card = FirstBootTestCard::new(Some("hostname = \"node1\"\nrole = \"worker hunter2\"\n"));
+    card.run_first_boot().unwrap_err();
+    let published = card.read_text(&format!("root/{}", agent_socket::PUBLIC_MISTAKES_FILE));
+    assert_eq!(published, "Line 2 of bramble.toml: role: has a value that is not valid");
 }
 
 #[test]

@@ -118,11 +118,22 @@ fn removed_sections_turn_off_ssh_and_wifi_but_an_empty_file_does_not() {
 fn mistake_keeps_the_working_settings_and_the_stored_password() {
     let card = member_card(&settings("a", "old password"));
     let good_text = card.read_text("boot/bramble.toml");
-    for text in [settings("b", "short"), settings("b", "new password").replace("[ssh]", "[ssh")] {
+    let renamed = settings("b", "old password").replace("node1", "node2").replace("[ssh]", "[shh]");
+    let with_broken_key = settings("b", "short").replace("keys = [", "keys = ['ssh-rsa', ");
+    for (text, keys) in [
+        (settings("b", "new password").replace("[ssh]", "[ssh"), "a"),
+        (renamed, "a"),
+        (with_broken_key, "ab"),
+        (settings("b", "short").replace("console = false", ""), "b"),
+    ] {
         card.write("boot/bramble.toml", &text);
         card.run_first_boot().unwrap_err();
-        assert!(card.read_text(ERRORS_FILE).contains("nothing was changed"));
-        assert_eq!(card.key_letters(), "a");
+        assert!(card.read_text(ERRORS_FILE).contains("has mistakes"));
+        assert_eq!(card.key_letters(), keys, "{text}");
+        assert!(
+            card.read_text(WIFI_FILE).contains("old password") && card.exists("root/etc/bramble/no-console")
+        );
+        assert_eq!(card.read_text("root/etc/hostname"), "node1\n");
     }
     card.boot_with(&good_text);
     assert!(card.read_text(WIFI_FILE).contains("old password") && !card.exists(ERRORS_FILE));

@@ -1,0 +1,95 @@
+//! Keeps a node reachable although its `bramble.toml` has mistakes. The valid hostname, SSH keys, Wi-Fi and network apply.
+//! Nothing else does, so the node takes no role with settings that its owner has not meant.
+
+use std::path::Path;
+
+use agent_socket::PUBLIC_MISTAKES_FILE;
+use anyhow::Result;
+use card_settings::{CardNodeSettings, ParsedSettings};
+
+use super::apply::apply_file;
+use super::edits::top_level_key;
+use super::plan::{HOSTNAME_FILE, PlannedFile, hostname_or_default, plan_access_files, plan_hostname_files};
+use super::{
+    APPLIED_SETTINGS_FILE, CombinedSettings, SETTINGS_FILE, access, card_secrets, format_problems, imager,
+    node_data, unique_suffix,
+};
+use crate::host::files::{STATE_DIRECTORY, read_if_exists, replace_file};
+
+/// Applies what is valid, reports the mistakes on the card and on the node's page, and returns them as an error.
+pub fn handle_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> anyhow::Error {
+    let lines = parsed.problems.iter();
+    publish(
+        root,
+        lines.map(|problem| format!("Line {} of {SETTINGS_FILE}: {}", problem.line, problem.public_text)),
+    );
+    let problems = format_problems(SETTINGS_FILE, parsed);
+    // A problem without a field is a syntax error, after which the meaning of other lines and the position of a secret are unknown.
+    if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
+        return card_secrets::report_unreadable_file(boot, root, &problems);
+    }
+    let outcome = match apply_valid_settings(boot, root, parsed) {
+        Ok(()) => "Only the valid hostname, SSH keys, Wi-Fi and network settings were applied.".to_owned(),
+        Err(error) => format!("The valid settings cannot be applied: {error:#}"),
+    };
+    card_secrets::report_mistakes(boot, root, text, &format!("{problems}\n{outcome}"))
+}
+
+/// Replaces the lines on the page of a node without a cluster. They must not contain values of the file.
+pub fn publish(root: &Path, mistakes: impl IntoIterator<Item = String>) {
+    let content = Some(Vec::from_iter(mistakes).join("\n")).filter(|text| !text.is_empty());
+    if let Err(error) = apply_file(root, &PlannedFile { path: PUBLIC_MISTAKES_FILE, content, mode: 0o644 }) {
+        eprintln!("warning: cannot show the mistakes on the node's page: {error:#}");
+    }
+}
+
+/// Returns the node's name, and gives it the default name if it has none. The name `bramble` belongs to the cluster.
+pub fn ensure_hostname(root: &Path) -> Result<String> {
+    if let Some(name) = read_if_exists(&root.join(HOSTNAME_FILE))? {
+        return Ok(name.trim().to_owned());
+    }
+    let name = hostname_or_default(None, &unique_suffix(root));
+    write_hostname(root, &name)?;
+    Ok(name)
+}
+
+fn write_hostname(root: &Path, name: &str) -> Result<()> {
+    plan_hostname_files(name).iter().try_for_each(|file| apply_file(root, file))
+}
+
+fn apply_valid_settings(boot: &Path, root: &Path, parsed: &ParsedSettings) -> Result<()> {
+    let has_mistake = |key: &str| parsed.problems.iter().any(|problem| top_level_key(&problem.field) == key);
+    let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
+    let applied_text = read_if_exists(&marker)?;
+    let CombinedSettings { card, defaults, .. } =
+        CombinedSettings::load(parsed.settings.clone(), imager::import_from_card(boot, root), root)?;
+    // After the first boot, a misspelt table must not bring back the settings of Imager that the table has replaced.
+    let mut valid = if applied_text.is_some() { parsed.settings.clone() } else { card };
+    valid.wifi.take_if(|_| has_mistake("wifi"));
+    // Without the Wi-Fi, its static address would move to the cable.
+    valid.network.take_if(|_| has_mistake("network") || has_mistake("wifi"));
+    access::apply_valid_settings(root, valid.clone(), has_mistake("ssh"), &defaults)?;
+    let hostname = valid.hostname.clone().filter(|name| ensure_hostname(root).ok().as_ref() != Some(name));
+    let Some(applied_text) = applied_text else {
+        hostname.iter().try_for_each(|name| write_hostname(root, name))?;
+        return apply_image_defaults(root, valid.with_defaults(defaults));
+    };
+    if let Some(name) = hostname.filter(|_| !node_data::is_cluster_member(root)) {
+        // The corrected file has to count as a change, also if it returns to the earlier name.
+        let mut applied: toml_edit::DocumentMut = applied_text.parse()?;
+        applied["hostname"] = toml_edit::value(&name);
+        replace_file(&marker, applied.to_string().as_bytes(), 0o600)?;
+        write_hostname(root, &name)?;
+    }
+    Ok(())
+}
+
+/// At the first boot, the keys and networks that an image has as defaults are not written yet.
+fn apply_image_defaults(root: &Path, settings: CardNodeSettings) -> Result<()> {
+    let [wifi, network, _console] = plan_access_files(&settings);
+    [wifi, network]
+        .iter()
+        .filter(|file| file.content.is_some())
+        .try_for_each(|file| apply_file(root, file))?;
+    access::add_missing_keys(root, &settings.ssh_keys)
+}

@@ -1,0 +1,25 @@
+# shellcheck shell=bash
+# Shows the state of the node at a login. The screen logs in before the agent runs, so it follows the state until a key is pressed.
+bramble_follow_state() {
+  local delay=5 shown="" state
+  while :; do
+    state=$(TERM=dumb kube-config info --brief 2>&1)
+    if [ "$state" != "$shown" ]; then
+      printf '\n%s\n\nPress Enter for a shell.\n' "$state"
+      shown=$state delay=5
+    fi
+    # A status above 128 means that the time has passed.
+    read -r -s -n 1 -t "$delay"
+    [ $? -gt 128 ] || return 0
+    # Each list of problems costs a request to each node.
+    delay=$((delay < 150 ? delay * 2 : 300))
+  done
+}
+
+case $- in
+  *i*)
+    if [ "$(tty)" = /dev/tty1 ]; then bramble_follow_state; else kube-config info --brief; fi
+    echo
+    ;;
+esac
+unset -f bramble_follow_state
