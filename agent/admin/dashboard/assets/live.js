@@ -110,7 +110,7 @@ function followChanges() {
     changes?.close();
     changes = null;
   } else if (!changes) {
-    changes = new EventSource('/events');
+    changes = new EventSource('/changes');
     changes.onmessage = () => hasChanged = true;
   }
 }

@@ -6,7 +6,7 @@
 //!     Raft ───────────────────────────────────┴▶ status ──▶ page, /api/status, /metrics
 //! ```
 //!
-//! `live.js` requests each page again every few seconds, and sooner if `/events` signals a change.
+//! `live.js` requests each page again every few seconds, and sooner if `/changes` signals a change.
 //!
 //! The crate only displays: `problem-finder` watches the objects, and `problems` has their rows and the rules.
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
@@ -98,7 +98,7 @@ pub struct VisitorAddress(pub IpAddr);
 pub struct ConfiguredHostNames(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
 pub struct StatusPages {
-    /// Serves `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/workloads/NAMESPACE/KIND/NAME`, `/raft`, `/certificates`, `/login`, `/events`, `/api/status`, `/metrics` and
+    /// Serves `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/workloads/NAMESPACE/KIND/NAME`, `/raft`, `/certificates`, `/login`, `/changes`, `/api/status`, `/metrics` and
     /// `/healthz`. Open event streams end when the sender of the Raft status is dropped, so that a server can shut down gracefully.
     pub router: axum::Router,
     pub sessions: Arc<SessionStore>,

@@ -61,7 +61,7 @@ pub(crate) fn build_router(
         .route("/pods/{namespace}/{name}", get(pod_page::get_pod_page))
         .route("/workloads/{namespace}/{kind}/{name}", get(workload_page::get_workload_page))
         .route("/api/status", get(get_status))
-        .route("/events", get(get_events))
+        .route("/changes", get(get_events))
         .route("/metrics", get(get_metrics))
         .layer(from_fn_with_state(state.clone(), require_permission))
         .layer(from_fn_with_state(state.clone(), host_names::refuse_foreign_host));

@@ -6,9 +6,11 @@ pub const AGENT_CONFIG_FILE: &str = AGENT_CONFIG_PATH.split_at(1).1;
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/bramble";
 /// This file of the data directory exists while the node is in a cluster.
 pub const NODE_STATE_FILE: &str = "node.json";
-/// What went wrong in the setup of a card, one line each, relative to the root directory. The lines contain no value of
+/// The mistakes in the settings of a card, one line each, relative to the root directory. The lines contain no value of
 /// `bramble.toml`, because the node shows them to the home network.
 pub const PUBLIC_MISTAKES_FILE: &str = "run/bramble-setup-mistakes";
+/// The same for a role or data disk that does not work yet.
+pub const PUBLIC_FAILURE_FILE: &str = "run/bramble-setup-failure";
 pub const DEFAULT_API_PORT: u16 = 6443;
 pub const DEFAULT_KUBELET_PORT: u16 = 10250;
 pub const DEFAULT_STATUS_PORT: u16 = 8080;

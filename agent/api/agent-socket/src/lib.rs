@@ -16,7 +16,7 @@ mod sudo_command;
 
 pub use agent_defaults::{
     AGENT_CONFIG_FILE, AGENT_CONFIG_PATH, DEFAULT_API_PORT, DEFAULT_DATA_DIR, DEFAULT_KUBELET_PORT,
-    DEFAULT_STATUS_PORT, NODE_STATE_FILE, PUBLIC_MISTAKES_FILE, node_name_or_hostname,
+    DEFAULT_STATUS_PORT, NODE_STATE_FILE, PUBLIC_FAILURE_FILE, PUBLIC_MISTAKES_FILE, node_name_or_hostname,
 };
 pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
 pub use faults::no_leader_fault;

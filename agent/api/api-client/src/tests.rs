@@ -76,7 +76,7 @@ async fn api_methods_send_the_expected_requests() {
     let _: Value = pods.create_subresource("binding", "p", &json!({"target": {}})).await.unwrap();
     check("POST /api/v1/namespaces/ns/pods/p/binding?", JSON_MEDIA_TYPE, json!({"target": {}}));
     pods.evict("p").await.unwrap();
-    let body = json!({"delete_options": null, "metadata": {"name": "p"}});
+    let body = json!({"deleteOptions": null, "metadata": {"name": "p"}});
     check("POST /api/v1/namespaces/ns/pods/p/eviction?", JSON_MEDIA_TYPE, body);
 }
 

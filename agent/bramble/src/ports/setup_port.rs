@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_socket::PUBLIC_MISTAKES_FILE;
+use agent_socket::{PUBLIC_FAILURE_FILE, PUBLIC_MISTAKES_FILE};
 use anyhow::Result;
 use axum::Router;
 use axum::extract::Request;
@@ -60,8 +60,10 @@ async fn answer_request(config: Arc<AgentConfig>, visitor: IpAddr, mut request: 
     if !home.is_home_request(visitor, request.headers(), |_| false) {
         request.extensions_mut().insert(OutsideVisitor);
     }
-    let mistakes =
-        tokio::fs::read_to_string(Path::new("/").join(PUBLIC_MISTAKES_FILE)).await.unwrap_or_default();
+    let mut mistakes = String::new();
+    for file in [PUBLIC_MISTAKES_FILE, PUBLIC_FAILURE_FILE] {
+        mistakes += &tokio::fs::read_to_string(Path::new("/").join(file)).await.unwrap_or_default();
+    }
     let facts = NodeSetupFacts {
         name: config.node_name_or_hostname(),
         address: node_address::own_address(config.address).await.ok(),

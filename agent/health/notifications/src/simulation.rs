@@ -229,7 +229,7 @@ fn update_is_sent_once_after_an_outage_of_the_internet_and_changes_of_the_leader
 }
 
 #[test]
-fn reboots_of_all_nodes_in_turn_send_and_write_nothing() {
+fn reboots_of_all_nodes_in_turn_send_nothing_and_write_only_their_history() {
     let mut cluster = SimulatedCluster::new();
     for _ in 0..5 {
         cluster.set_problems([1]);
@@ -239,7 +239,7 @@ fn reboots_of_all_nodes_in_turn_send_and_write_nothing() {
     }
     cluster.elect(Some(1));
     cluster.run(600);
-    assert_eq!((cluster.received.len(), cluster.writes), (0, 0));
+    assert_eq!((cluster.received.len(), cluster.writes, cluster.shown_list.history.len()), (0, 5, 5));
 }
 
 #[test]

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 const SHOWN_SECONDS: i64 = 30 * 24 * 3600;
 /// Entries are dropped only by their number, so a clock that is far ahead erases nothing.
 const MAX_ENTRIES_OF_KIND: usize = 30;
+/// Shorter outages are dropped first, so that they do not displace the long outages.
+const BRIEF_OUTAGE_SECONDS: i64 = 120;
 /// An entry names this many nodes or claims, and counts the others.
 const MAX_SHOWN_NAMES: usize = 5;
 /// Above this number, the facts that are no longer observed are forgotten.
@@ -200,13 +202,26 @@ impl ClusterHistory {
     pub(crate) fn add(&mut self, incident: Incident) {
         let kind = incident.kind;
         match self.incidents.iter_mut().rfind(|earlier| earlier.can_absorb(&incident)) {
+            Some(earlier) if kind == HistoryEntryKind::Outage => {
+                earlier.end = earlier.end.into_iter().chain(incident.end).max_by_key(|end| end.unix_seconds);
+            }
             Some(earlier) if earlier.names.len() < MAX_SHOWN_NAMES => earlier.names.extend(incident.names),
             Some(earlier) => earlier.other_names += 1,
             None => self.incidents.push(incident),
         }
         let is_of_kind = |incident: &Incident| incident.kind == kind;
+        let is_brief = |incident: &Incident| {
+            is_of_kind(incident)
+                && incident.end.is_some_and(|end| {
+                    end.unix_seconds.saturating_sub(incident.time.unix_seconds) < BRIEF_OUTAGE_SECONDS
+                })
+        };
         if self.incidents.iter().filter(|incident| is_of_kind(incident)).count() > MAX_ENTRIES_OF_KIND
-            && let Some(oldest) = self.incidents.iter().position(is_of_kind)
+            && let Some(oldest) = self
+                .incidents
+                .iter()
+                .position(is_brief)
+                .or_else(|| self.incidents.iter().position(is_of_kind))
         {
             self.incidents.remove(oldest);
         }

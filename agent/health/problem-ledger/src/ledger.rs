@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agent_socket::{ListedProblem, ProblemList};
+use agent_socket::{ListedProblem, ProblemList, ProblemObject};
 use problem_kinds::{ProblemKind, ProblemSeverity, Remedy, scale_problem_delay};
 use serde::{Deserialize, Serialize};
 use sys::doubled_delay;
@@ -99,6 +99,7 @@ struct ProblemTimers {
 /// An outage that has not lasted long enough to be stored with an open problem.
 #[derive(Debug)]
 struct YoungOutage {
+    object: ProblemObject,
     headline: String,
     first_seen_at: Duration,
     /// How long the object was down before a rule found the problem.
@@ -254,6 +255,7 @@ impl ProblemLedger {
             .filter(|problem| self.record.open.get(&problem.id).is_none_or(|open| open.outage.is_none()))
         {
             let outage = ended.remove(&problem.id).unwrap_or_else(|| YoungOutage {
+                object: problem.key.to_object(),
                 headline: problem.headline.clone(),
                 first_seen_at: self.clock.monotonic,
                 unseen_for: list.down_times.get(&problem.key.to_object()).copied().unwrap_or_default(),
@@ -261,7 +263,7 @@ impl ProblemLedger {
             self.young_outages.insert(problem.id.clone(), outage);
         }
         for (id, outage) in ended {
-            if !list.is_complete {
+            if !list.is_complete || list.down_times.contains_key(&outage.object) {
                 self.young_outages.insert(id, outage);
             // An open problem that comes and goes would cause a write each time.
             } else if outage.duration(self.clock) >= scale_problem_delay(MIN_RECORDED_OUTAGE)

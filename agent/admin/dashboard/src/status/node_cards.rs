@@ -18,15 +18,15 @@ pub(crate) struct NodeCard<'a> {
 }
 
 impl NodeCard<'_> {
+    pub(crate) fn status_text(&self) -> &str {
+        self.node.map_or("Unknown", |node| &node.status)
+    }
+
     fn words(&self) -> Vec<String> {
-        let mut words = vec![self.name.to_owned()];
+        let mut words = vec![self.name.to_owned(), self.status_text().to_owned()];
         if let Some(node) = self.node {
             words.extend(
-                [&node.status, &node.kubelet_version]
-                    .into_iter()
-                    .chain(&node.roles)
-                    .chain(&node.addresses)
-                    .cloned(),
+                [&node.kubelet_version].into_iter().chain(&node.roles).chain(&node.addresses).cloned(),
             );
         }
         if let Some(machine) = self.machine {

@@ -95,7 +95,7 @@ async fn anonymous_access_can_be_disabled() {
         assert_eq!(status(path, &[("accept", "text/html")]).await, 303, "{path}");
         assert_eq!(status(path, &[reader]).await, 200, "{path}");
     }
-    assert_eq!(status("/events", &[]).await, 401);
+    assert_eq!(status("/changes", &[]).await, 401);
     for path in ["/healthz", "/login", "/style.css"] {
         assert_eq!(status(path, &[]).await, 200, "{path}");
     }

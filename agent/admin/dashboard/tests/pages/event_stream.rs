@@ -40,7 +40,7 @@ async fn number_of_event_streams_is_limited() {
     for _ in 0..64 {
         streams.push(dashboard.open_event_stream().await);
     }
-    let response = dashboard.send_request(Method::GET, "/events").await;
+    let response = dashboard.send_request(Method::GET, "/changes").await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()["retry-after"], "30");
     assert_eq!(

@@ -72,7 +72,9 @@ async fn workloads_can_be_sorted_by_memory() {
 async fn nothing_of_a_node_that_is_off_is_green() {
     let dashboard = dashboard_with_all_rows();
     let mut node = node_object("pi-102", "192.168.1.102", "Unknown", &[], CREATION_TIMESTAMP);
-    node["status"]["allocatable"] = json!({"example.com/dongle": "1"});
+    for amounts in ["allocatable", "capacity"] {
+        node["status"][amounts] = json!({"example.com/dongle": "1"});
+    }
     dashboard.api.put_object("nodes", node);
     let mut viewer = dashboard.open_event_stream().await;
     for (section, text) in

@@ -28,7 +28,7 @@ async fn machines_are_shown_with_their_load_and_problems() {
     let node_page = dashboard.get_text("/nodes/pi-101").await;
     assert!(node_page.contains("no longer reports its state"), "{node_page}");
     let page = dashboard.get_text_as("reader-token", "/").await;
-    let cards: Vec<&str> = page.split("<article>").skip(1).collect();
+    let cards: Vec<&str> = page.split("<article ").skip(1).collect();
     assert_eq!(cards.len(), 3, "{page}");
     assert_contains(cards[1], &["pi-101", "NotReady", "192.168.1.101", "has not reported"]);
     assert_contains(cards[2], &["pi-102", ">Ready<", "49 °C"]);

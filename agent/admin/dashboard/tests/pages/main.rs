@@ -96,7 +96,7 @@ impl TestDashboard {
     }
 
     async fn open_event_stream_with(&self, headers: &[(&str, &str)]) -> PageViewer {
-        let response = self.send_request_with(Method::GET, "/events", headers, "").await;
+        let response = self.send_request_with(Method::GET, "/changes", headers, "").await;
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         PageViewer { signals: response.into_body().into_data_stream(), router: self.router.clone() }

@@ -84,7 +84,11 @@ async fn page_reports_a_lost_leader() {
     let banner = stream.wait_for_section("alerts", "There is no Raft leader").await;
     assert!(banner.contains("The API has been unavailable since"), "{banner}");
     dashboard.raft.send_modify(|raft| raft.leader = Some("pi-101".into()));
-    let alerts = stream.wait_for_section("alerts", "").await;
-    assert!(!alerts.contains("banner"), "{alerts}");
     stream.wait_for_section("headline", "pi-101").await;
+    let has_recovered = async {
+        while stream.wait_for_section("alerts", "").await.contains("banner") {
+            stream.next_signal().await;
+        }
+    };
+    timeout(Duration::from_secs(5), has_recovered).await.unwrap();
 }

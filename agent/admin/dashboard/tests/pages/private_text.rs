@@ -116,7 +116,7 @@ async fn foreign_host_names_are_refused() {
     let foreign_hosts = "foreign.test:8080 pi-102.foreign.test 192.168.1.102.foreign.test localhost.test \
         example.org a.status.example.org myvpn.test myfritz.box web.default";
     for host in foreign_hosts.split(' ') {
-        for path in ["/", "/api/status", "/events", "/raft", "/nodes/pi-102", "/pods/default/web-1"] {
+        for path in ["/", "/api/status", "/changes", "/raft", "/nodes/pi-102", "/pods/default/web-1"] {
             assert_eq!(get(path, host).await.status(), StatusCode::FORBIDDEN, "{host}{path}");
         }
     }

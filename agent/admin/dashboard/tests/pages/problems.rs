@@ -38,7 +38,7 @@ async fn workloads_that_cannot_create_pods_need_attention() {
         ]
     );
     let page = dashboard.get_text("/").await;
-    for text in ["<code>serviceAccountName</code>", "q=app\">app</a>"] {
+    for text in ["<code>serviceAccountName</code>", "/workloads/default/Deployment/app\">app</a>"] {
         assert!(page.contains(text), "{text} is not on\n{page}");
     }
     dashboard.put("deployments", "app", deployment_object("app", 1, json!({})));

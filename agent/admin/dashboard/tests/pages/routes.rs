@@ -11,7 +11,7 @@ use crate::{CREATION_TIMESTAMP, test_dashboard};
 const ALL_PATHS: [&str; 9] = [
     "/",
     "/api/status",
-    "/events",
+    "/changes",
     "/metrics",
     "/healthz",
     "/style.css",
@@ -205,10 +205,6 @@ async fn problems_come_first_and_are_counted_in_the_title() {
     let page = dashboard.get_text("/").await;
     let count = dashboard.status_items("problems").await.len();
     assert!(page.contains(&format!("<title>({count}) Bramble")), "{page}");
-    assert!(
-        page.contains(&format!("id=\"problem-count\">{count}<")),
-        "the script reads the number here:\n{page}"
-    );
     assert!(page.find("Needs attention") < page.find("Nodes ready"), "{page}");
-    assert!(dashboard.get_text("/?namespace=empty").await.contains("<title>Bramble"));
+    assert!(dashboard.get_text("/?namespace=empty").await.contains(&format!("It hides {count} problems")));
 }

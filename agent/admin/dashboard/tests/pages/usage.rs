@@ -168,6 +168,10 @@ async fn two_weeks_come_only_from_the_service_of_the_addon() {
 #[tokio::test(start_paused = true)]
 async fn tile_is_green_only_while_all_copies_are_known_to_work() {
     let dashboard = test_dashboard();
+    dashboard.api.put_object(
+        "nodes",
+        crate::fake::node_object("pi-100", "192.168.1.100", "True", &[], CREATION_TIMESTAMP),
+    );
     dashboard.put_local_volume("db", "pi-100");
     let report = |kind: Value, problem: Option<&str>| json!({"storedVolumes": [{"volume": "pvc-db", "path": "/v", "kind": kind, "details": {}, "usedBytes": 2048, "problem": problem}]});
     let directory = json!({"Directory": {"epoch": 1}});

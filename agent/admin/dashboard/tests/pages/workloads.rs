@@ -43,8 +43,8 @@ async fn pods_are_folded_below_their_workloads() {
         assert!(pods.iter().all(|pod| html.contains(pod)), "{html}");
     }
     assert!(!page.contains("hunter2"), "{page}");
-    let (default, home) = page.split_once("<h3>home</h3>").unwrap();
-    assert_eq!(default.matches("<h3>default</h3>").count(), 1, "{page}");
+    let (default, home) = page.split_once(">home</h3>").unwrap();
+    assert_eq!(default.matches(">default</h3>").count(), 1, "{page}");
     assert!(
         workload_html(home, "home/Deployment/stopped").is_some() && !home.contains("data-key=\"default/")
     );
@@ -152,7 +152,7 @@ async fn filter_finds_pods_beyond_the_limit_of_the_page() {
     }
     let page = dashboard.get_text("/").await;
     assert!(page.contains("510 of 510 pods ready") && !page.contains("db-509"));
-    assert!(page.contains("q=db\">Show 510 pods"), "{page}");
+    assert!(page.contains("/StatefulSet/db\">Show 510 pods"), "{page}");
     assert!(dashboard.get_text("/?q=509").await.contains("db-509"));
 }
 

@@ -22,7 +22,8 @@ fn outage_has_its_duration_across_leaders_and_is_shown_for_30_days() {
     cluster.elect(Some(1));
     cluster.run(10);
     let entry = &cluster.shown_list.history[0];
-    assert_eq!((entry.kind, entry.time, entry.duration_seconds), (HistoryEntryKind::Outage, 10, Some(3600)));
+    // The end is the first poll of the new leader.
+    assert_eq!((entry.kind, entry.time, entry.duration_seconds), (HistoryEntryKind::Outage, 10, Some(3610)));
     let writes = cluster.writes;
     for (clock_error, entries) in [(29 * DAY, 1), (31 * DAY, 0), (9000 * DAY, 0), (0, 1)] {
         cluster.clock_error = clock_error;
@@ -40,6 +41,19 @@ fn outage_of_a_minute_is_listed() {
     cluster.run(10);
     let durations = Vec::from_iter(cluster.shown_list.history.iter().map(|entry| entry.duration_seconds));
     assert_eq!((durations, cluster.writes), (vec![Some(60)], 1));
+}
+
+#[test]
+fn brief_outages_do_not_displace_a_long_outage() {
+    let mut cluster = SimulatedCluster::new();
+    for (problem, minutes) in [(0, 60)].into_iter().chain((1..=40).map(|problem| (problem, 1))) {
+        cluster.set_problems([problem]);
+        cluster.run(minutes);
+        cluster.set_problems([]);
+        cluster.run(10);
+    }
+    let history = &cluster.shown_list.history;
+    assert_eq!((history.len(), history[29].duration_seconds), (30, Some(3600)));
 }
 
 #[test]

@@ -100,9 +100,9 @@ pub(crate) async fn run(args: &FirstBootArgs, socket: &Path, confirmation: Confi
     let result = apply_card_settings(&args.boot, &args.root, args.again);
     let hostname = match &result {
         Ok(hostname) => hostname.clone(),
-        Err(_) => {
-            mistakes::ensure_hostname(&args.root).inspect_err(|error| eprintln!("warning: {error:#}")).ok()
-        }
+        Err(_) => mistakes::ensure_hostname(&args.root)
+            .inspect_err(|error| eprintln!("warning: {error:#}"))
+            .unwrap_or_default(),
     };
     if let Some(hostname) = hostname {
         if args.root == Path::new("/") {
@@ -353,8 +353,8 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
     if let Some(disk) = setup.as_ref().and_then(|setup| setup.data_disk.as_ref())
         && let Err(error) = node_data::set_up_data_disk(disk, &args.root, socket).await
     {
-        mistakes::publish(&args.root, ["data_disk: the node cannot move its data to this disk".to_owned()]);
-        return Err(report_problem(&args.boot, &format!("data_disk: {error:#}")));
+        let public_text = "data_disk: the node cannot move its data to this disk";
+        return Err(report_setup_failure(args, public_text, &format!("data_disk: {error:#}")));
     }
     let is_refusal = |error: &anyhow::Error| {
         matches!(error.downcast_ref(), Some(AgentCommandError::Request(AgentRequestError::Failed(_))))
@@ -373,19 +373,35 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
         return Ok(());
     };
     if let Err(error) = enable_role(&setup, socket).await {
-        let mistake =
+        let public_text =
             "role: the node cannot create or join the cluster yet, and tries again every ten seconds";
-        mistakes::publish(&args.root, [mistake.to_owned()]);
-        return Err(report_problem(&args.boot, &format!("{error:#}\n(This is tried again until it works.)")));
+        return Err(report_setup_failure(
+            args,
+            public_text,
+            &format!("{error:#}\n(This is tried again until it works.)"),
+        ));
     }
     remove_file(&path)?;
-    mistakes::publish(&args.root, []);
+    mistakes::publish_setup_failure(&args.root, "");
     refusal_message.iter().for_each(|problem| eprint!("{problem}"));
+    if mistakes::has_mistakes(&args.root) {
+        return Ok(());
+    }
     let skipped_settings = imager::load_imported_settings(&args.root.join(STATE_DIRECTORY))?
         .as_ref()
         .and_then(imager::format_skipped_settings);
     let message: String = skipped_settings.into_iter().chain(refusal_message).collect();
     apply::write_errors_file(&args.boot, Some(message.as_str()).filter(|message| !message.is_empty()))
+}
+
+/// The setup is that of an earlier file. Mistakes of the present file stay on the card, because the owner has to correct them first.
+fn report_setup_failure(args: &FirstBootArgs, public_text: &'static str, problem: &str) -> anyhow::Error {
+    mistakes::publish_setup_failure(&args.root, public_text);
+    if mistakes::has_mistakes(&args.root) {
+        anyhow::anyhow!("{problem}")
+    } else {
+        report_problem(&args.boot, problem)
+    }
 }
 
 /// Loads the image archives of this system, unless they were loaded before.

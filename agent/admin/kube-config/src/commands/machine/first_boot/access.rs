@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_socket::AGENT_CONFIG_FILE;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use card_settings::{CardNodeSettings, NetworkSettings, WifiSettings};
 use serde::{Deserialize, Serialize};
 
@@ -103,14 +103,19 @@ pub fn apply_valid_settings(
     defaults: &CardNodeSettings,
 ) -> Result<()> {
     let AccessRecord { applied, pending, ignored } = read_state_file(&record_path(root)).unwrap_or_default();
-    if ignored.is_some() {
-        return Ok(());
-    }
+    ensure!(
+        ignored.is_none(),
+        "the file also has edits from before an update, which wait for the correction"
+    );
     let applied = pending.unwrap_or(applied).with_defaults(&CardNodeSettings::default());
-    let mut wanted = CardNodeSettings { console: None, ..valid }.with_defaults(applied.clone());
-    if keeps_keys {
-        wanted.ssh_keys.retain(|key| !applied.ssh_keys.contains(key));
-        wanted.ssh_keys.splice(..0, applied.ssh_keys);
+    // A first Wi-Fi would take the static address away from the cable.
+    let moves_address = valid.network.is_none() && applied.network.is_some() && applied.wifi.is_none();
+    let wifi = valid.wifi.clone().filter(|_| !moves_address);
+    let mut wanted = CardNodeSettings { console: None, wifi, ..valid }.with_defaults(applied.clone());
+    if keeps_keys && !wanted.ssh_keys.is_empty() {
+        let working_keys = applied.with_defaults(defaults.clone()).ssh_keys;
+        wanted.ssh_keys.retain(|key| !working_keys.contains(key));
+        wanted.ssh_keys.splice(..0, working_keys);
     }
     apply_changes(root, &wanted, defaults).map(drop)
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use agent_socket::PUBLIC_MISTAKES_FILE;
+use agent_socket::{PUBLIC_FAILURE_FILE, PUBLIC_MISTAKES_FILE};
 use anyhow::Result;
 use card_settings::{CardNodeSettings, ParsedSettings};
 
@@ -28,36 +28,52 @@ pub fn handle_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSett
     if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
         return card_secrets::report_unreadable_file(boot, root, &problems);
     }
-    let outcome = match apply_valid_settings(boot, root, parsed) {
+    let outcome = match apply_valid_settings(boot, root, text, parsed) {
         Ok(()) => "Only the valid hostname, SSH keys, Wi-Fi and network settings were applied.".to_owned(),
         Err(error) => format!("The valid settings cannot be applied: {error:#}"),
     };
     card_secrets::report_mistakes(boot, root, text, &format!("{problems}\n{outcome}"))
 }
 
-/// Replaces the lines on the page of a node without a cluster. They must not contain values of the file.
+/// Replaces the mistakes on the page of a node without a cluster. They must not contain values of the file.
 pub fn publish(root: &Path, mistakes: impl IntoIterator<Item = String>) {
-    let content = Some(Vec::from_iter(mistakes).join("\n")).filter(|text| !text.is_empty());
-    if let Err(error) = apply_file(root, &PlannedFile { path: PUBLIC_MISTAKES_FILE, content, mode: 0o644 }) {
+    write_public_file(root, PUBLIC_MISTAKES_FILE, &Vec::from_iter(mistakes).join("\n"));
+}
+
+/// Says on that page why the pending setup fails. An empty text ends the failure.
+pub fn publish_setup_failure(root: &Path, text: &'static str) {
+    write_public_file(root, PUBLIC_FAILURE_FILE, text);
+}
+
+/// Whether this boot has found mistakes.
+pub fn has_mistakes(root: &Path) -> bool {
+    root.join(PUBLIC_MISTAKES_FILE).exists()
+}
+
+fn write_public_file(root: &Path, path: &'static str, text: &str) {
+    let content = (!text.is_empty()).then(|| format!("{text}\n"));
+    if let Err(error) = apply_file(root, &PlannedFile { path, content, mode: 0o644 }) {
         eprintln!("warning: cannot show the mistakes on the node's page: {error:#}");
     }
 }
 
-/// Returns the node's name, and gives it the default name if it has none. The name `bramble` belongs to the cluster.
-pub fn ensure_hostname(root: &Path) -> Result<String> {
-    if let Some(name) = read_if_exists(&root.join(HOSTNAME_FILE))? {
-        return Ok(name.trim().to_owned());
+/// Returns the node's name. A new node gets the default name if it has none, because the name `bramble` belongs to the cluster.
+pub fn ensure_hostname(root: &Path) -> Result<Option<String>> {
+    if read_hostname(root)?.is_none() && !node_data::is_cluster_member(root) {
+        write_hostname(root, &hostname_or_default(None, &unique_suffix(root)))?;
     }
-    let name = hostname_or_default(None, &unique_suffix(root));
-    write_hostname(root, &name)?;
-    Ok(name)
+    read_hostname(root)
+}
+
+fn read_hostname(root: &Path) -> Result<Option<String>> {
+    Ok(read_if_exists(&root.join(HOSTNAME_FILE))?.map(|name| name.trim().to_owned()))
 }
 
 fn write_hostname(root: &Path, name: &str) -> Result<()> {
     plan_hostname_files(name).iter().try_for_each(|file| apply_file(root, file))
 }
 
-fn apply_valid_settings(boot: &Path, root: &Path, parsed: &ParsedSettings) -> Result<()> {
+fn apply_valid_settings(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> Result<()> {
     let has_mistake = |key: &str| parsed.problems.iter().any(|problem| top_level_key(&problem.field) == key);
     let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
     let applied_text = read_if_exists(&marker)?;
@@ -65,21 +81,31 @@ fn apply_valid_settings(boot: &Path, root: &Path, parsed: &ParsedSettings) -> Re
         CombinedSettings::load(parsed.settings.clone(), imager::import_from_card(boot, root), root)?;
     // After the first boot, a misspelt table must not bring back the settings of Imager that the table has replaced.
     let mut valid = if applied_text.is_some() { parsed.settings.clone() } else { card };
-    valid.wifi.take_if(|_| has_mistake("wifi"));
-    // Without the Wi-Fi, its static address would move to the cable.
-    valid.network.take_if(|_| has_mistake("network") || has_mistake("wifi"));
+    let has_misnamed_wifi = text
+        .parse::<toml::Table>()?
+        .iter()
+        .any(|(name, table)| name != "wifi" && table.get("ssid").is_some());
+    if has_mistake("wifi") || has_misnamed_wifi {
+        // Without the Wi-Fi, its static address would move to the cable.
+        (valid.wifi, valid.network) = (None, None);
+    }
+    valid.network.take_if(|_| has_mistake("network"));
     access::apply_valid_settings(root, valid.clone(), has_mistake("ssh"), &defaults)?;
-    let hostname = valid.hostname.clone().filter(|name| ensure_hostname(root).ok().as_ref() != Some(name));
-    let Some(applied_text) = applied_text else {
-        hostname.iter().try_for_each(|name| write_hostname(root, name))?;
-        return apply_image_defaults(root, valid.with_defaults(defaults));
-    };
-    if let Some(name) = hostname.filter(|_| !node_data::is_cluster_member(root)) {
-        // The corrected file has to count as a change, also if it returns to the earlier name.
-        let mut applied: toml_edit::DocumentMut = applied_text.parse()?;
-        applied["hostname"] = toml_edit::value(&name);
-        replace_file(&marker, applied.to_string().as_bytes(), 0o600)?;
-        write_hostname(root, &name)?;
+    let current_name = read_hostname(root)?;
+    if let Some(name) = &valid.hostname
+        && current_name.as_ref() != Some(name)
+        && !node_data::is_cluster_member(root)
+    {
+        if let Some(applied_text) = &applied_text {
+            // The corrected file has to count as a change, also if it returns to the earlier name.
+            let mut applied: toml_edit::DocumentMut = applied_text.parse()?;
+            applied["hostname"] = toml_edit::value(name);
+            replace_file(&marker, applied.to_string().as_bytes(), 0o600)?;
+        }
+        write_hostname(root, name)?;
+    }
+    if applied_text.is_none() {
+        apply_image_defaults(root, valid.with_defaults(defaults))?;
     }
     Ok(())
 }

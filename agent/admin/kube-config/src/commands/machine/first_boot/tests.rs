@@ -271,7 +271,7 @@ fn only_the_name_the_keys_and_the_networks_apply_despite_a_mistake() {
 fn file_that_does_not_parse_leaves_the_default_name() {
     let card = FirstBootTestCard::new(Some(&FILE_WITH_ALL_SETTINGS.replace("[labels]", "[labels")));
     card.run_first_boot().unwrap_err();
-    assert_eq!(mistakes::ensure_hostname(&card.root_path()).unwrap(), "bramble-012345");
+    assert_eq!(mistakes::ensure_hostname(&card.root_path()).unwrap().unwrap(), "bramble-012345");
     assert!(!card.exists("root/etc/ssh/authorized_keys/root") && !card.exists("root/etc/bramble/wifi.conf"));
 }
 
@@ -304,7 +304,7 @@ fn public_mistakes_have_their_lines_and_no_text_of_the_file() {
     let card = FirstBootTestCard::new(Some("hostname = \"node1\"\nrole = \"worker hunter2\"\n"));
     card.run_first_boot().unwrap_err();
     let published = card.read_text(&format!("root/{}", agent_socket::PUBLIC_MISTAKES_FILE));
-    assert_eq!(published, "Line 2 of bramble.toml: role: has a value that is not valid");
+    assert_eq!(published, "Line 2 of bramble.toml: role: has a value that is not valid\n");
 }
 
 #[test]

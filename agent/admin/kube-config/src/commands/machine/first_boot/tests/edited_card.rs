@@ -140,6 +140,32 @@ fn mistake_keeps_the_working_settings_and_the_stored_password() {
 }
 
 #[test]
+fn mistake_moves_no_static_address_between_the_cable_and_the_wifi() {
+    let (network, wifi) = (
+        "[network]\naddress = '192.168.1.7/24'\n",
+        "country = 'FI'\nssid = 'home'\npassword = 'a password'\n",
+    );
+    let new_card = FirstBootTestCard::new(Some(&format!("{network}[wlan]\n{wifi}")));
+    new_card.run_first_boot().unwrap_err();
+    assert!(!new_card.exists(NETWORK_FILE));
+
+    let card = member_card(network);
+    card.write("boot/bramble.toml", &format!("{}[wifi]\n{wifi}", network.replace("/24", "/99")));
+    card.run_first_boot().unwrap_err();
+    assert!(card.read_text(NETWORK_FILE).contains("eth*") && !card.exists(WIFI_FILE));
+}
+
+#[test]
+fn broken_key_removes_no_key_of_the_image() {
+    let card = FirstBootTestCard::new(Some("role = 'master'\n"));
+    card.write("root/usr/share/bramble/defaults.toml", &format!("[ssh]\nkeys = ['{}']\n", key('a')));
+    card.join_cluster();
+    card.write("boot/bramble.toml", &format!("role = 'master'\n[ssh]\nkeys = ['ssh-rsa', '{}']\n", key('b')));
+    card.run_first_boot().unwrap_err();
+    assert_eq!(card.key_letters(), "ab");
+}
+
+#[test]
 fn only_the_own_file_is_checked_with_the_stored_password() {
     let card = member_card(&settings("a", "old password"));
     card.write("copy.toml", &card.read_text("boot/bramble.toml"));
