@@ -142,11 +142,13 @@ def check_filter(tab: Tab, url: str) -> None:
 
 
 def check_replaced_pod_and_ended_session(tab: Tab, url: str) -> None:
-    run_on_node(1, "kubectl -n home create sa owner && kubectl -n home create rolebinding owner --clusterrole=view --serviceaccount=home:owner")
+    run_on_node(1, "kubectl -n home create sa owner")
+    run_on_node(1, "kubectl -n home create rolebinding owner --clusterrole=view --serviceaccount=home:owner")
     load(tab, f"{url}/?q=mqtt")
     follow_link(tab, "mqtt-")
     address = evaluate(tab, "location.href")
     follow_link(tab, "Sign in")
+    follow_link(tab, "without encryption")
     token = run_on_node(1, "kubectl -n home create token owner").strip()
     navigate(tab, f"document.getElementById('token').value = '{token}'; document.querySelector('.login').submit()")
     assert evaluate(tab, "location.href") == address
@@ -157,7 +159,8 @@ def check_replaced_pod_and_ended_session(tab: Tab, url: str) -> None:
     for text in ["exit code 7", "closing connections", "Sign out"]:
         wait_for_text(tab, text)
     run_on_node(1, "kubectl -n home delete sa owner")
-    wait_for(tab, "document.body.textContent.includes('Your session has ended') && !/Sign out|closing conn/.test(document.body.textContent)")
+    wait_for_text(tab, "Your session has ended")
+    wait_for(tab, "!/Sign out|closing connections/.test(document.body.textContent)")
 
 
 def check_silent_connection(tab: Tab, proxy: SilencingProxy) -> None:
@@ -177,17 +180,50 @@ def check_silent_connection(tab: Tab, proxy: SilencingProxy) -> None:
         wait_for(tab, "document.getElementById('live').textContent === 'live' && document.body.textContent.includes('later')")
 
 
+def check_moving_pod_stays_listed(tab: Tab, url: str) -> None:
+    load(tab, url)
+    # The leader remembers a problem after it has lasted two minutes.
+    wait_for(tab, "[...document.querySelectorAll('#problems > ul > li')].some((entry) => /wiki.*Began/s.test(entry.textContent))")
+    evaluate(
+        tab,
+        """window.check = () => window.hasFlickered ||= !document.querySelector('#problems > ul')?.textContent.includes('wiki');
+        new MutationObserver(check).observe(document.body, {subtree: true, childList: true, characterData: true});""",
+    )
+    name, node = run_on_node(
+        1, "kubectl -n home get pod -l app=wiki -o jsonpath='{.items[0].metadata.name} {..nodeName}'"
+    ).split()
+    run_on_node(1, f"kubectl cordon {node} && kubectl -n home delete pod {name} && kubectl uncordon {node}")
+    pods = """document.querySelector('[data-key="home/Deployment/wiki"]').textContent"""
+    wait_for(tab, f"!{pods}.includes('{name}') && {pods}.includes('CrashLoopBackOff')")
+    assert not evaluate(tab, "check()")
+
+
+CLAIM_ON_NODE3 = """
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {nodeSelector: {kubernetes.io/hostname: node3},
+  containers: [{name: main, image: busybox, command: [sleep, "9999"]}],
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}}
+"""
+
+
 def check_power_cut(tab: Tab, url: str) -> None:
+    run_on_node(1, f"kubectl uncordon node3 && echo '{CLAIM_ON_NODE3}' | kubectl create -f -")
+    load(tab, url)
+    wait_for(tab, "document.querySelector('#claims .good') && document.body.textContent.includes('Backups are off')")
     load(tab, f"{url}/nodes/node3")
+    wait_for(tab, "document.querySelector('.axis')")
     with without_reload(tab):
         run_on_node(3, "--kill")
         cut_at = time.time()
         wait_for(tab, "document.querySelector('main > p > .state.bad')")
     load(tab, f"{url}/raft")
     wait_for(tab, "document.querySelector('.members .bad')?.textContent.includes('node3')")
+    load(tab, url)
+    wait_for(tab, "document.querySelector('#claims .bad') && !document.querySelector('#claims .good')")
     time.sleep(max(0, cut_at + OUTAGE_SECONDS - time.time()))
     run_on_node(3, "--start")
-    load(tab, url)
     wait_for_text(tab, "3 / 3")
     back_at = time.time()
     entry = "[...document.querySelectorAll('#history li')].find((entry) => /outage.*node3/s.test(entry.textContent))"
@@ -213,8 +249,8 @@ def main() -> None:
         check_filter(tab, proxy.url)
         check_replaced_pod_and_ended_session(tab, proxy.url)
         check_silent_connection(tab, proxy)
-        run_on_node(1, "kubectl uncordon node3")
         check_power_cut(tab, proxy.url)
+        check_moving_pod_stays_listed(tab, proxy.url)
 
 
 main()

@@ -75,7 +75,6 @@ fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bo
     pod["status"]["conditions"] =
         json!([{"type": "Ready", "status": if is_ready { "True" } else { "False" }}]);
     api.put_object("pods", pod);
-    add_history(api, application, is_crashing);
     put("deployments", json!({"status": {"readyReplicas": u8::from(is_ready)}}));
     let cluster_ip = format!("10.0.0.{}", name.len() + 30);
     put(
@@ -93,14 +92,13 @@ fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bo
     }
 }
 
-fn add_history(api: &FakeApi, application: &SampleApplication, is_crashing: bool) {
-    let SampleApplication { namespace, name, node, .. } = *application;
-    let (workload, monitor) =
-        (WorkloadKey::new("Deployment", namespace, name), api.machines.borrow().workloads.clone());
+/// Jellyfin leaks memory until it is killed.
+fn add_history(api: &FakeApi) {
+    let workload = WorkloadKey::new("Deployment", "media", "jellyfin");
+    let monitor = api.machines.borrow().workloads.clone();
     for minute in 0..1440 {
-        let mebibytes = if is_crashing { 60 + minute % 400 / 2 } else { 90 + minute % 97 / 3 };
         let (workload, memory_bytes, memory_limit_bytes) =
-            (workload.clone(), mebibytes << 20, Some(256 << 20));
+            (workload.clone(), (56 + minute % 400 / 2) << 20, Some(256 << 20));
         monitor.add_counters(&[PodCounters {
             workload,
             memory_bytes,
@@ -108,12 +106,19 @@ fn add_history(api: &FakeApi, application: &SampleApplication, is_crashing: bool
             ..PodCounters::default()
         }]);
     }
-    let (reason, exit_code) = if is_crashing { ("OOMKilled", 137) } else { ("Completed", 0) };
     let [id, node, pod, name, reason] =
-        [name, node, &format!("{name}-5d4f9-x7k2p"), name, reason].map(str::to_owned);
+        ["1", "pi-100", "jellyfin-5d4f9-x7k2p", "jellyfin", "OOMKilled"].map(str::to_owned);
     let finished_at = Timestamp::now().as_second() - 900;
-    let container =
-        EndedContainer { id, node, pod, name, reason, exit_code, finished_at, last_lines: String::new() };
+    let container = EndedContainer {
+        id,
+        node,
+        pod,
+        name,
+        reason,
+        exit_code: 137,
+        finished_at,
+        last_lines: String::new(),
+    };
     monitor.add_ended_container(&workload, container);
 }
 
@@ -161,6 +166,7 @@ fn add_sample_objects(api: &FakeApi, is_broken: bool) {
     if !is_broken {
         return api.machines.send_modify(|state| state.are_machines_healthy = true);
     }
+    add_history(api);
     put_event("Warning", "Unhealthy", "Readiness probe failed: cannot connect to the database", 12);
     api.machines.send_modify(|state| {
         state.usage_reports.remove("pi-101");

@@ -12,6 +12,9 @@ use std::io::Write as _;
 /// Compression does not make smaller responses faster.
 const MIN_COMPRESSED_BYTES: usize = 1024;
 
+/// The fastest level uses fixed codes, which make a page much larger.
+const COMPRESSION_LEVEL: Compression = Compression::new(3);
+
 /// Compresses complete responses if the client supports gzip. Event streams stay as they are.
 pub(crate) async fn compress_response(request: Request, next: Next) -> Response {
     let accepts_gzip = request.method() == Method::GET && accepts_gzip(request.headers());
@@ -48,7 +51,7 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 fn compress(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
+    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), COMPRESSION_LEVEL);
     encoder.write_all(bytes)?;
     encoder.finish()
 }
