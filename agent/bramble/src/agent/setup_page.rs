@@ -33,6 +33,7 @@ impl NodeAgent {
     }
 
     pub(super) fn bind_ports(&self) -> Result<NodeListeners> {
-        NodeListeners::bind_all(&self.config, self.setup_port.lock().as_ref())
+        let status_port = self.setup_port.lock().as_ref().map(SetupPort::share_listener).transpose()?;
+        NodeListeners::bind_all(&self.config, status_port)
     }
 }

@@ -7,7 +7,6 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::config::AgentConfig;
-use crate::ports::setup_port::SetupPort;
 
 /// How many connections can wait in the kernel's queue until they are accepted.
 const LISTEN_BACKLOG: u32 = 512;
@@ -20,12 +19,12 @@ pub struct NodeListeners {
 
 impl NodeListeners {
     /// Binds all ports on all addresses of the machine.
-    pub fn bind_all(config: &AgentConfig, setup_port: Option<&SetupPort>) -> Result<Self> {
+    pub fn bind_all(config: &AgentConfig, open_status_port: Option<TcpListener>) -> Result<Self> {
         Ok(Self {
             api_listener: bind_port(config.api_port, "the API", "api_port")?,
             kubelet_listener: bind_port(config.kubelet_port, "the kubelet", "kubelet_port")?,
-            status_page_listener: match setup_port {
-                Some(port) => port.share_listener()?,
+            status_page_listener: match open_status_port {
+                Some(listener) => listener,
                 None => bind_port(config.status_port, "the status page", "status_port")?,
             },
         })

@@ -29,12 +29,10 @@ use serde::{Deserialize, Serialize};
 pub use disk_writes::DiskWrites;
 pub use disks::{DiskKind, MountedDisk};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
-pub use pods::{
-    CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
-};
+pub use pods::{CurrentPodUsage, MAX_MEASURED_PODS, PodMonitor, PodUsageHistory, PodUsageSample};
 pub use sensors::{PowerAlarm, StorageHealth, read_board_model};
 pub use usage::ResourceAmounts;
-pub use workloads::{EndedContainer, WorkloadHistory, WorkloadKey, WorkloadMonitor};
+pub use workloads::{EndedContainer, PodCounters, WorkloadHistory, WorkloadKey, WorkloadMonitor};
 
 use history::UsageHistory;
 use sensors::PowerAlarms;

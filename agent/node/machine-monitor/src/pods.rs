@@ -8,27 +8,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Sample, UsageHistory, mean};
-use crate::workloads::WorkloadKey;
+use crate::workloads::PodCounters;
 
 /// Further pods are not measured.
 pub const MAX_MEASURED_PODS: usize = 500;
-
-/// The counters of a pod's cgroup.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct PodCounters {
-    pub workload: WorkloadKey,
-    pub name: String,
-    pub cpu_seconds: f64,
-    /// The working set. It includes swap, because compression would otherwise hide a leak, and suggest a limit that is too low.
-    pub memory_bytes: u64,
-    pub memory_limit_bytes: Option<u64>,
-}
-
-impl PodCounters {
-    pub(crate) fn memory_kib(&self) -> u32 {
-        u32::try_from(self.memory_bytes >> 10).unwrap_or(u32::MAX)
-    }
-}
 
 /// The average usage of a pod during a period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +101,7 @@ impl PodMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::WorkloadKey;
     use crate::{DAY_SAMPLES, HOUR_SAMPLES, SAMPLE_INTERVAL};
 
     fn counters(name: &str, cpu_seconds: f64) -> PodCounters {

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{DAY_SAMPLES, MINUTES_PER_DAY_SAMPLE};
-use crate::pods::PodCounters;
 
 const MAX_ENDED_CONTAINERS: usize = 5;
 /// The workload that was least recently active is forgotten first. With 2 KiB of log for each container, all need 2 MiB.
@@ -35,6 +34,23 @@ impl WorkloadKey {
             _ => (kind, name),
         };
         Self { namespace: namespace.to_owned(), kind: kind.to_owned(), name: name.to_owned() }
+    }
+}
+
+/// The counters of a pod's cgroup.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PodCounters {
+    pub workload: WorkloadKey,
+    pub name: String,
+    pub cpu_seconds: f64,
+    /// The working set. It includes swap, because compression would otherwise hide a leak, and suggest a limit that is too low.
+    pub memory_bytes: u64,
+    pub memory_limit_bytes: Option<u64>,
+}
+
+impl PodCounters {
+    pub(crate) fn memory_kib(&self) -> u32 {
+        u32::try_from(self.memory_bytes >> 10).unwrap_or(u32::MAX)
     }
 }
 

@@ -7,10 +7,28 @@ use problems::text::format_millicores;
 use std::fmt::Write as _;
 use sys::format_size;
 
-use crate::pages::chart_panel::ChartPeriod;
-
 /// The height of all charts in the units of their paths. `charts.html` has the same number.
 const CHART_HEIGHT: u64 = 40;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ChartPeriod {
+    #[default]
+    Hour,
+    Day,
+    Weeks,
+}
+
+impl ChartPeriod {
+    /// The times at the left edge of a chart, in its middle, and at its right edge.
+    pub(crate) fn axis_labels(self) -> [&'static str; 3] {
+        match self {
+            Self::Hour => ["−1 h", "−30 min", "now"],
+            Self::Day => ["−24 h", "−12 h", "now"],
+            Self::Weeks => ["−14 d", "−7 d", "now"],
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ChartUnit {

@@ -3,27 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::data::monitoring::{ChartQuery, MonitoringClient};
-use crate::pages::chart::UsageChart;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum ChartPeriod {
-    #[default]
-    Hour,
-    Day,
-    Weeks,
-}
-
-impl ChartPeriod {
-    /// The times at the left edge of a chart, in its middle, and at its right edge.
-    pub(crate) fn axis_labels(self) -> [&'static str; 3] {
-        match self {
-            Self::Hour => ["−1 h", "−30 min", "now"],
-            Self::Day => ["−24 h", "−12 h", "now"],
-            Self::Weeks => ["−14 d", "−7 d", "now"],
-        }
-    }
-}
+use crate::pages::chart::{ChartPeriod, UsageChart};
 
 pub(crate) struct ChartPanel {
     pub(crate) period: ChartPeriod,

@@ -9,8 +9,8 @@ use problems::text::encode_url_component;
 
 use crate::data::monitoring::node_queries;
 use crate::filter::RowFilter;
-use crate::pages::chart::draw_machine_charts;
-use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
+use crate::pages::chart::{ChartPeriod, draw_machine_charts};
+use crate::pages::chart_panel::ChartPanel;
 use crate::pages::frame::PageFrame;
 use crate::pages::handler::{HandlerState, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};

@@ -11,8 +11,8 @@ use problems::text::filtered_page_path;
 
 use crate::data::monitoring::pod_queries;
 use crate::data::page_data::{FoundPod, PodLookupError};
-use crate::pages::chart::draw_pod_charts;
-use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
+use crate::pages::chart::{ChartPeriod, draw_pod_charts};
+use crate::pages::chart_panel::ChartPanel;
 use crate::pages::error_page::ErrorTemplate;
 use crate::pages::frame::PageFrame;
 use crate::pages::handler::{HandlerState, html_response, unavailable};

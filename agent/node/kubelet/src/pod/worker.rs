@@ -1,6 +1,7 @@
 //! Runs one pod: passes events to its state machine, executes the resulting actions, and publishes the pod's
 //! status.
 
+mod ended_containers;
 mod measurements;
 mod probe_and_hook_tasks;
 mod volume_tasks;
@@ -28,7 +29,6 @@ use crate::container::resources::ContainerResources;
 use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedContainer};
 use crate::error_message::ErrorMessage;
 use crate::metrics::counters::PodOperation;
-use crate::metrics::workload_usage::record_ended_container;
 use crate::node::local_node::{LocalNode, PodUpdate};
 use crate::node::resize::{self, PendingResize, ResizableResources};
 use crate::node::{pod_cgroups, shutdown};
@@ -497,7 +497,7 @@ impl PodWorker {
         self.spawn_task(async move {
             let exit = node.runtime.wait_for_exit(&id).await;
             let termination = start::describe_termination(&node, &dir, container.as_ref(), &id, exit).await;
-            record_ended_container(&node, &pod, &name, &termination).await;
+            ended_containers::record_ended_container(&node, &pod, &name, &termination).await;
             StateMachineEvent::ContainerExited { container: name, termination }
         });
     }

@@ -1,9 +1,14 @@
 # shellcheck shell=bash
-# Shows the state of the node at a login. The screen logs in before the agent runs, so it follows the state until a key is pressed.
+# Shows the state of the node at a login.
+
+# An agent that hangs must not keep its owner from the shell.
+bramble_print_state() { timeout --foreground 10 kube-config info --brief; }
+
+# The screen logs in before the agent runs, so it follows the state until a key is pressed.
 bramble_follow_state() {
   local delay=5 shown="" state
   while :; do
-    state=$(TERM=dumb kube-config info --brief 2>&1)
+    state=$(bramble_print_state 2>&1)
     if [ "$state" != "$shown" ]; then
       printf '\n%s\n\nPress Enter for a shell.\n' "$state"
       shown=$state delay=5
@@ -18,8 +23,8 @@ bramble_follow_state() {
 
 case $- in
   *i*)
-    if [ "$(tty)" = /dev/tty1 ]; then bramble_follow_state; else kube-config info --brief; fi
+    if [ "$(tty)" = /dev/tty1 ]; then bramble_follow_state; else bramble_print_state; fi
     echo
     ;;
 esac
-unset -f bramble_follow_state
+unset -f bramble_print_state bramble_follow_state

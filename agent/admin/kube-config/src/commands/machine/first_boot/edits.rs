@@ -12,7 +12,7 @@ use card_settings::{CardNodeSettings, ImagerSettings, ParsedSettings, blank_secr
 use super::access::{self, ACCESS_KEYS};
 use super::apply::apply_file;
 use super::card_secrets::{PENDING_SECRETS_FILE, read_pending_secrets};
-use super::mistakes::handle_mistakes;
+use super::mistakes::{handle_mistakes, top_level_key};
 use super::plan::plan_wifi_file;
 use super::{
     APPLIED_SETTINGS_FILE, CombinedSettings, PENDING_SETUP_FILE, SECRETS_FILE, SETTINGS_FILE,
@@ -141,10 +141,6 @@ impl EditedFile<'_> {
         };
         Ok(imager_report.unwrap_or_default())
     }
-}
-
-pub fn top_level_key(field: &str) -> &str {
-    field.split('.').next().unwrap_or_default()
 }
 
 /// Returns the top-level keys that differ, except those that every boot applies.

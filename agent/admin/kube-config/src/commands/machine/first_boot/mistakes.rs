@@ -8,7 +8,6 @@ use anyhow::Result;
 use card_settings::{CardNodeSettings, ParsedSettings};
 
 use super::apply::apply_file;
-use super::edits::top_level_key;
 use super::plan::{HOSTNAME_FILE, PlannedFile, hostname_or_default, plan_access_files, plan_hostname_files};
 use super::{
     APPLIED_SETTINGS_FILE, CombinedSettings, SETTINGS_FILE, access, card_secrets, format_problems, imager,
@@ -63,6 +62,10 @@ pub fn ensure_hostname(root: &Path) -> Result<Option<String>> {
         write_hostname(root, &hostname_or_default(None, &unique_suffix(root)))?;
     }
     read_hostname(root)
+}
+
+pub fn top_level_key(field: &str) -> &str {
+    field.split('.').next().unwrap_or_default()
 }
 
 fn read_hostname(root: &Path) -> Result<Option<String>> {
