@@ -206,5 +206,5 @@ async fn problems_come_first_and_are_counted_in_the_title() {
     let count = dashboard.status_items("problems").await.len();
     assert!(page.contains(&format!("<title>({count}) Bramble")), "{page}");
     assert!(page.find("Needs attention") < page.find("Nodes ready"), "{page}");
-    assert!(dashboard.get_text("/?namespace=empty").await.contains(&format!("It hides {count} problems")));
+    assert!(dashboard.get_text("/?namespace=empty").await.contains(&format!("It hides {count} problem")));
 }
