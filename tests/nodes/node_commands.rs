@@ -23,7 +23,8 @@ fn check(cluster: &TestCluster, node: usize, address: &str, name: &str) -> Vec<S
 #[test]
 fn check_finds_problems_before_a_node_joins() {
     let cluster = TestCluster::start("check", "--nodes 2 --no-enable");
-    assert_eq!(check(&cluster, 2, "", "ports"), ["ok: 6443, 10250, 8080 are free"]);
+    cluster.wait_for_success(2, "curl -fsS 127.0.0.1:8080 | grep enable-master");
+    assert_eq!(check(&cluster, 2, "", "ports"), ["ok: 6443, 10250, 8080 are free or used by the agent"]);
     cluster.run(1, "kube-config enable-master");
     cluster.wait_for_ready_node(1);
     assert_eq!(check(&cluster, 1, "", "ports"), ["ok: 6443, 10250, 8080 are used by the agent"]);
@@ -36,12 +37,15 @@ fn check_finds_problems_before_a_node_joins() {
         "{connection:?}"
     );
 
-    let server = cluster.occupy_port(2, 8080);
-    assert_eq!(check(&cluster, 2, "", "ports"), ["problem: python3 uses port 8080"]);
+    let server = cluster.occupy_port(2, 10250);
+    assert_eq!(check(&cluster, 2, "", "ports"), ["problem: python3 uses port 10250"]);
     let output = cluster.try_run(2, "kube-config check");
     assert_eq!(output.code, 1, "{output:?}");
     assert!(
-        output.stdout.lines().any(|line| line.starts_with("problem  ports ") && line.contains("status_port"))
+        output
+            .stdout
+            .lines()
+            .any(|line| line.starts_with("problem  ports ") && line.contains("kubelet_port"))
     );
     let error = cluster.expect_failure(2, &format!("kube-config enable-worker {master}"));
     assert!(error.contains(&format!("kube-config check {master}")), "{error}");

@@ -68,10 +68,12 @@ fn ntfy_gets_messages_and_its_url_stays_secret() {
     assert_eq!(problem["priority"], 4);
 
     cluster.wait_for_success(1, &format!("kubectl delete pod {BROKEN_POD} --ignore-not-found"));
-    cluster.wait_until("the problem is resolved", |cluster| {
+    cluster.wait_until("the problem has ended", |cluster| {
         let messages = ntfy.messages(cluster, BROKEN_POD);
         let mut lines = messages.get(1)?["message"].as_str()?.lines();
-        lines.any(|line| line.starts_with("Resolved: ") && line.contains(BROKEN_POD)).then_some(())
+        lines
+            .any(|line| line.starts_with("Ended without a repair: ") && line.contains(BROKEN_POD))
+            .then_some(())
     });
 
     let heartbeats = cluster.run("lan", &format!("curl -fsS 'http://{}/beat/json?poll=1'", ntfy.address));

@@ -110,8 +110,11 @@ fn describe_ports(ports: &[(PortUse, AgentPort)]) -> Vec<CheckResult> {
     if !results.is_empty() {
         return results;
     }
-    let is_used = ports.iter().any(|(port_use, _)| *port_use == PortUse::Agent);
-    let state = if is_used { "used by the agent" } else { "free" };
+    let state = match ports.iter().filter(|(port_use, _)| *port_use == PortUse::Agent).count() {
+        0 => "free",
+        count if count == ports.len() => "used by the agent",
+        _ => "free or used by the agent",
+    };
     vec![CheckResult::ok(NAME, format!("{} are {state}", list_numbers(|_| true)))]
 }
 
