@@ -43,7 +43,8 @@ pub fn wait_until_applied(cluster: &TestCluster) -> Value {
 pub fn read_page_status(cluster: &TestCluster, address: &str) -> String {
     let request =
         format!("{CURL} --connect-timeout 2 -o /dev/null -w '%{{http_code}}' http://{address}:8080/metrics");
-    cluster.wait_for_success("lan", &request)
+    // A node that has not joined yet answers 503.
+    cluster.wait_for_success("lan", &format!("{request} | grep -vx -e 503 -e 000")).trim().to_owned()
 }
 
 #[test]

@@ -176,7 +176,10 @@ mod tests {
             describe_ports(&[api, (port_use, AgentPort { port: 8080, key: "status_port" })])
         };
         assert_eq!(check(PortUse::Free), [CheckResult::ok("ports", "6443, 8080 are free")]);
-        assert_eq!(check(PortUse::Agent), [CheckResult::ok("ports", "6443, 8080 are used by the agent")]);
+        assert_eq!(
+            check(PortUse::Agent),
+            [CheckResult::ok("ports", "6443, 8080 are free or used by the agent")]
+        );
         let checks = check(PortUse::Other(Some("nginx".into())));
         assert_eq!(checks.len(), 1);
         assert_eq!(checks[0].status, CheckStatus::Problem);
