@@ -25,7 +25,7 @@ impl NodeAgent {
         let _change = self.change_lock.lock().await;
         let is_in_no_cluster = self.running_node().is_none() && matches!(self.files.load_state(), Ok(None));
         let mut port = self.setup_port.lock();
-        // Nobody can sign in without a cluster.
+        // A node without a cluster has no sign-in.
         if is_in_no_cluster && self.config.status_page.anonymous && port.is_none() {
             *port = Some(SetupPort::start(self.config.clone())?);
         }

@@ -15,6 +15,8 @@ use super::{
 };
 use crate::host::files::{STATE_DIRECTORY, read_if_exists, replace_file};
 
+const IMAGE_HOSTNAME: &str = "bramble";
+
 /// Applies what is valid, reports the mistakes on the card and on the node's page, and returns them as an error.
 pub fn handle_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> anyhow::Error {
     let lines = parsed.problems.iter();
@@ -56,9 +58,11 @@ fn write_public_file(root: &Path, path: &'static str, text: &str) {
     }
 }
 
-/// Returns the node's name. A new node gets the default name if it has none, because the name `bramble` belongs to the cluster.
+/// Returns the node's name. A new node gets the default name in place of the image's, which every new card shares.
 pub fn ensure_hostname(root: &Path) -> Result<Option<String>> {
-    if read_hostname(root)?.is_none() && !node_data::is_cluster_member(root) {
+    let is_new = !root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE).exists()
+        && !node_data::is_cluster_member(root);
+    if is_new && read_hostname(root)?.is_none_or(|name| name == IMAGE_HOSTNAME) {
         write_hostname(root, &hostname_or_default(None, &unique_suffix(root)))?;
     }
     read_hostname(root)

@@ -270,6 +270,11 @@ fn only_the_name_the_keys_and_the_networks_apply_despite_a_mistake() {
 #[test]
 fn file_that_does_not_parse_leaves_the_default_name() {
     let card = FirstBootTestCard::new(Some(&FILE_WITH_ALL_SETTINGS.replace("[labels]", "[labels")));
+    let image_file = include_str!(
+        "../../../../../../../image-builder/layers/bramble/recipes/base/files/root/etc/hostname"
+    );
+    fs::create_dir_all(card.root_path().join("etc")).unwrap();
+    fs::write(card.root_path().join("etc/hostname"), image_file).unwrap();
     card.run_first_boot().unwrap_err();
     assert_eq!(mistakes::ensure_hostname(&card.root_path()).unwrap().unwrap(), "bramble-012345");
     assert!(!card.exists("root/etc/ssh/authorized_keys/root") && !card.exists("root/etc/bramble/wifi.conf"));
