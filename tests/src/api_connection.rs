@@ -110,7 +110,7 @@ impl ApiConnections {
         })))
     }
 
-    /// Workers have no kubeconfig unless the test has written one, so they use the kubeconfig of node 1.
+    /// A node without a vote has no kubeconfig, so it uses the kubeconfig of node 1.
     fn read_kubeconfig(&self, node: usize) -> Result<String, BoxError> {
         let read = |node| {
             let path = self.cluster_directory.join(format!("n{node}/disk/var/lib/bramble/kubeconfig"));

@@ -316,8 +316,7 @@ impl NodeAgent {
     fn ensure_not_in_cluster(&self) -> Result<()> {
         self.files.verify_identity()?;
         let Some(state) = self.files.load_state()? else { return Ok(()) };
-        let role = if state.first { "master" } else { "worker" };
-        let problem = format!("this node is a {role} of a cluster already (as {})", state.member.name);
+        let problem = format!("this node is a member of a cluster already (as {})", state.member.name);
         match self.no_leader_fault() {
             Some(fault) => bail!("{problem}, but {fault}"),
             None => bail!("{problem}; kube-config disable-node takes it out and deletes its state"),
@@ -488,7 +487,7 @@ impl NodeAgent {
         self.ensure_machine_is_suitable(progress).await?;
         ensure!(
             std::net::UdpSocket::bind((options.master, 0)).is_err(),
-            "{} is this node itself: give the address of the node on which kube-config enable-master has run",
+            "{} is this node itself: give the address of a node of the cluster",
             options.master
         );
         let token = match (&options.token, self.config.baked_join_token()?) {
@@ -545,6 +544,7 @@ impl NodeAgent {
         self.adopt_cluster_settings()
             .await
             .context("the node has joined, but cannot start with the cluster's settings yet")?;
+        self.prepare_for_administration().await;
         Ok("Kubernetes worker services enabled".to_owned())
     }
 

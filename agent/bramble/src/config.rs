@@ -38,7 +38,7 @@ pub struct AgentConfig {
     pub address: Option<IpAddr>,
     /// The directory for state that survives a reboot.
     pub data_dir: PathBuf,
-    /// The directory of manifests that this node applies. `None` selects `manifests` in `data_dir` on the first master,
+    /// The directory of manifests that this node applies. `None` selects `manifests` in `data_dir` on the master,
     /// and no directory on others.
     pub manifests_dir: Option<PathBuf>,
     /// The directory for state that a reboot deletes.

@@ -16,7 +16,7 @@ fn agent_retries_until_port_is_free() {
     assert!(info.contains("role: master"), "{info}");
     assert!(info.contains("problem: the status page cannot listen on port 7443"), "{info}");
     let error = cluster.expect_failure(1, "kube-config enable-master");
-    assert!(error.contains("this node is a master of a cluster already"), "{error}");
+    assert!(error.contains("this node is a member of a cluster already"), "{error}");
     let error = cluster.expect_failure(1, "kube-config disable-node --yes");
     assert!(error.contains("port 7443") && error.contains("--force"), "{error}");
     cluster.release_port("1", &server);

@@ -206,7 +206,7 @@ fn x86_cluster_survives_a_lost_and_a_bad_connection() -> Result<()> {
     with_output_on_error(result, &mut worker, "cat /boot/bramble-errors.txt; kube-config info; ip -br addr")?;
     check_addresses_and_names(&mut worker)?;
     check_lost_connection(&switch, &mut master, &mut worker)?;
-    check_kubectl_on_worker(&mut master, &mut worker)?;
+    worker.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, WAIT_TIMEOUT)?;
     check_bad_connection(&switch, &mut master, &mut worker)
 }
 
@@ -226,18 +226,6 @@ fn check_lost_connection(switch: &VirtualSwitch, master: &mut Guest, worker: &mu
     switch.set_disconnected(false);
     master.wait_for_output(&command_to_find_ready_node("node2"), "node2", WAIT_TIMEOUT)?;
     worker.wait_for_output("kube-config info", "leader: node1", WAIT_TIMEOUT)?;
-    Ok(())
-}
-
-/// Without a kubeconfig, kubectl prints what is missing. With the master's kubeconfig, it works on every
-/// node.
-fn check_kubectl_on_worker(master: &mut Guest, worker: &mut Guest) -> Result<()> {
-    let output = worker.run_command("kubectl get nodes", WAIT_TIMEOUT)?;
-    assert!(output.code != 0 && output.text.contains("no kubeconfig"), "{}", output.text);
-    let kubeconfig = master.run_successfully("cat /var/lib/bramble/kubeconfig", WAIT_TIMEOUT)?;
-    worker.run_successfully("mkdir -p /root/.kube", WAIT_TIMEOUT)?;
-    worker.write_file("/root/.kube/config", &kubeconfig)?;
-    worker.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, WAIT_TIMEOUT)?;
     Ok(())
 }
 

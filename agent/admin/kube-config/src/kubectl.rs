@@ -280,10 +280,10 @@ fn parse_pairs(text: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
     text.into_iter().flat_map(|t| t.split(',')).filter_map(|pair| pair.split_once('='))
 }
 
-/// Printed if this node has no kubeconfig, for example on a worker.
+/// Printed if this node has no kubeconfig.
 const NO_KUBECONFIG_MESSAGE: &str =
-    "this node has no kubeconfig: the node where `kube-config enable-master` was typed has one
-Type kubectl there, or `kube-config kubeconfig` here first.";
+    "this node has no kubeconfig: it is in no cluster, or has joined with --no-vote
+Type kubectl on a node that may vote. `kube-config info` shows the state of this node.";
 /// Printed if the user cannot read this node's kubeconfig.
 const UNREADABLE_KUBECONFIG_MESSAGE: &str =
     "only root may read this node's kubeconfig: type sudo kubectl, or make a file of your own:

@@ -396,7 +396,8 @@ fn has_matching_field(value: &Value, is_match: &dyn Fn(&str, &Value) -> bool) ->
 }
 
 pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
-const SETTINGS_CONFIG_MAPS: [&str; 3] = ["bramble-certificates", "bramble-registry", "coredns-custom"];
+const SETTINGS_CONFIG_MAPS: [&str; 4] =
+    ["bramble-certificates", "bramble-master", "bramble-registry", "coredns-custom"];
 const REGISTRY_API_GROUP: &str = "registry.bramble.io";
 
 #[cfg(test)]

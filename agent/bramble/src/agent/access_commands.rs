@@ -11,11 +11,25 @@ use cluster::pki::LOCAL_DOMAIN;
 use super::NodeAgent;
 
 const SIGN_IN_LINK_LIFETIME: Duration = Duration::from_secs(600);
+/// How long `enable-worker` waits for the kubeconfig and the manifests. The node gets them later otherwise.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl NodeAgent {
     pub async fn write_node_kubeconfig(&self) -> Result<String> {
         self.administrator_access()?.write_kubeconfig(&self.files, self.config.api_port).await?;
         Ok(format!("kubeconfig: {}", self.files.kubeconfig_path().display()))
+    }
+
+    /// Lets the owner's next command after `enable-worker` use kubectl, and the manifests directory of a new master.
+    pub(super) async fn prepare_for_administration(&self) {
+        let Some(node) = self.running_node().filter(|node| node.state.member.vote) else { return };
+        let prepare = async {
+            node.master_name.clone().wait_for(Option::is_some).await?;
+            self.write_node_kubeconfig().await
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(PREPARATION_TIMEOUT, prepare).await {
+            tracing::debug!(error = format_args!("{error:#}"), "cannot write kubeconfig yet");
+        }
     }
 
     pub async fn create_user_kubeconfig(&self, request: UserKubeconfigRequest) -> Result<String> {

@@ -34,6 +34,7 @@ impl NodeAgent {
             role: AgentRole::None,
             node: self.config.node_name_or_hostname(),
             addresses: Vec::new(),
+            master: None,
             leader: None,
             voters: Vec::new(),
             is_last_node: state.iter().flatten().any(|state| self.is_last_node(state)),
@@ -46,12 +47,17 @@ impl NodeAgent {
             services: None,
             raft: None,
         };
-        let role =
-            |state: &NodeMembershipState| if state.first { AgentRole::Master } else { AgentRole::Worker };
+        // Until the cluster answers, the node on which it was created counts as the master.
+        let role = |state: &NodeMembershipState, master: Option<&String>| {
+            let is_master = master.map_or(state.first, |name| *name == state.member.name);
+            if is_master { AgentRole::Master } else { AgentRole::Worker }
+        };
         let faults = if let Some(node) = self.running_node() {
             self.record_machine_faults(&node);
             let (raft, faults) = node.health_check.run().await;
-            info.role = role(&node.state);
+            let master = node.master_name.borrow().clone();
+            info.role = role(&node.state, master.as_ref());
+            info.master = master.filter(|name| !name.is_empty());
             info.leader.clone_from(&raft.leader);
             info.voters.clone_from(&raft.voters);
             info.raft = Some(serde_json::to_value(&raft)?);
@@ -65,7 +71,7 @@ impl NodeAgent {
             info.addresses.extend(own_address(self.config.address).await.ok());
             let start_error = match state {
                 Ok(Some(state)) => {
-                    info.role = role(&state);
+                    info.role = role(&state, None);
                     Some(self.describe_start_error())
                 }
                 Ok(None) => None,

@@ -71,6 +71,8 @@ pub struct RunningNode {
     /// The state of Raft as far as this node knows it.
     pub raft_status: watch::Receiver<RaftStatus>,
     pub roster: MemberRoster,
+    /// `None` until the cluster has answered, and empty while the cluster has no master.
+    pub master_name: watch::Receiver<Option<String>>,
     pub health_check: NodeHealthCheck,
     pub problems: problem_finder::ProblemFinder,
     pub status_sessions: Arc<dashboard::SessionStore>,
@@ -145,7 +147,7 @@ impl RunningNode {
         let state_fetcher = starter.start_state_copies();
         starter.start_member_record_updates();
         starter.start_recovery_event();
-        starter.start_manifest_directory();
+        let master_name = starter.start_master_duties();
         starter.start_log_format_report();
         starter.start_cluster_images(image_sharing);
 
@@ -182,6 +184,7 @@ impl RunningNode {
             store: plane.store.clone(),
             raft_status,
             roster: plane.roster.clone(),
+            master_name,
             health_check,
             problems,
             status_sessions,

@@ -7,6 +7,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::file::{FileContent, ManifestFile, ManifestProblem};
+use crate::foreign_files::{ForeignFiles, resembles_manifest};
 use crate::object::{ManifestObject, ObjectId};
 use crate::parser::parse_manifest;
 
@@ -16,6 +17,10 @@ pub(crate) struct Inventory {
     /// Identifies the directory that contains the files. Empty for add-ons.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) directory_id: String,
+    /// Whether the cluster's copy of the directory has all applied files. The agent of release 25db34d3 stores no copy, and
+    /// drops this field when it applies a file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_copied: bool,
     /// By path.
     pub(crate) files: BTreeMap<String, FileRecord>,
 }
@@ -43,10 +48,13 @@ pub(crate) struct SyncPlan {
 
 impl SyncPlan {
     pub(crate) fn new(inventory: &Inventory, files: &[ManifestFile]) -> Self {
-        let mut plan = Self::default();
-        plan.target.directory_id.clone_from(&inventory.directory_id);
+        let foreign_files = ForeignFiles::find(files);
+        let mut plan = Self { problems: foreign_files.problems.clone(), ..Self::default() };
+        (plan.target.directory_id, plan.target.is_copied) =
+            (inventory.directory_id.clone(), inventory.is_copied);
         for ManifestFile { path, content } in files {
             let old_record = inventory.files.get(path);
+            let has_defined_objects = old_record.is_some_and(|record| !record.objects.is_empty());
             let mut new_record = old_record.cloned();
             if let FileContent::Unreadable { message, is_temporary } = content {
                 let (message, is_temporary) = (message.clone(), *is_temporary);
@@ -55,7 +63,9 @@ impl SyncPlan {
                 let files_below = inventory.files.iter().filter(|(other, _)| other.starts_with(&prefix));
                 plan.target.files.extend(files_below.map(|(path, record)| (path.clone(), record.clone())));
             }
-            if let FileContent::Text(text) = content {
+            if let FileContent::Text(text) = content
+                && (has_defined_objects || !foreign_files.contains(path))
+            {
                 let checksum = hex_digest(text);
                 let unchanged_record = old_record.filter(|record| record.checksum == checksum);
                 if unchanged_record.is_none_or(|record| !record.failed_objects.is_empty()) {
@@ -71,6 +81,7 @@ impl SyncPlan {
                             let planned_objects = objects.into_iter().filter(is_planned);
                             plan.objects.extend(planned_objects.map(|object| (path.clone(), object)));
                         }
+                        Err(_) if !has_defined_objects && !resembles_manifest(text) => {}
                         Err(error) => plan.problems.push(ManifestProblem {
                             file: path.clone(),
                             message: error.to_string(),
@@ -206,6 +217,51 @@ mod tests {
         assert_eq!(plan.target, inventory);
         let [problem] = &plan.problems[..] else { panic!("{:?}", plan.problems) };
         assert_eq!(problem.to_string(), "a.yaml: document 1: apiVersion is missing or not a text");
+    }
+
+    fn checkout(files: &[(&str, &str)]) -> Vec<ManifestFile> {
+        files.iter().map(|(path, text)| file(path, FileContent::Text((*text).to_owned()))).collect()
+    }
+
+    #[test]
+    fn files_of_other_programs_are_skipped() {
+        let (web, other) = (config_map("web"), config_map("other"));
+        let files = checkout(&[
+            ("apps/web.yaml", &web),
+            (
+                "apps/kustomization.yaml",
+                "apiVersion: kustomize.config.k8s.io/v1beta1\nmetadata: {name: a}\nresources: [web.yaml]",
+            ),
+            ("renovate.json", r#"{"extends": ["config:recommended"]}"#),
+            ("compose.yml", "services: {web: {image: nginx}}"),
+            ("playbook.yaml", "- hosts: all"),
+            ("kubeconfig.yaml", "{apiVersion: v1, kind: Config, clusters: []}"),
+            ("charts/shop/Chart.yaml", "{apiVersion: v2, name: shop}"),
+            ("charts/shop/values.yaml", "{kind: Deployment, spec: {}}"),
+            ("charts/shop/templates/web.yaml", "apiVersion: v1\n{{- if .Values.a }}"),
+            ("charts/shop/templates/plain.yaml", &other),
+        ]);
+        let plan = SyncPlan::new(&Inventory::default(), &files);
+        assert_eq!(plan.problems, []);
+        assert_eq!(plan.target.files.keys().collect::<Vec<_>>(), ["apps/web.yaml"]);
+    }
+
+    #[test]
+    fn mistakes_are_not_skipped() {
+        let inventory = SyncPlan::new(&Inventory::default(), &[text_file("old.yaml", &["old"])]).target;
+        let patch = config_map("patch");
+        let files = checkout(&[
+            ("kustomization.yaml", "patches: [{path: ./patch.yaml}]"),
+            ("patch.yaml", &patch),
+            ("old.yaml", "404: Not Found"),
+            ("no-metadata.yaml", "{apiVersion: v1, kind: ConfigMap, data: {a: b}}"),
+            ("syntax.yaml", "apiVersion: v1\nkind: [Pod"),
+        ]);
+        let plan = SyncPlan::new(&inventory, &files);
+        let files: Vec<&str> = plan.problems.iter().map(|problem| problem.file.as_str()).collect();
+        assert_eq!(files, ["kustomization.yaml", "old.yaml", "no-metadata.yaml", "syntax.yaml"]);
+        assert!(plan.problems[0].message.starts_with("the field patches has no effect"));
+        assert_eq!(plan.target, inventory);
     }
 
     #[test]

@@ -17,14 +17,20 @@
 //! A file in a directory can be incomplete while it is saved. [`ManifestSource::synchronize_scan`] therefore deletes an
 //! object only after a later scan has confirmed its removal.
 //!
+//! [`MasterDuties`] decides which node applies the cluster's manifests directory. That node stores a copy of the files in the
+//! cluster before it applies them, so its successor continues with the same files and the same inventory.
+//!
 //! [`ADDONS`] are the add-ons, whose manifests are part of this program.
 
 mod addons;
 mod builtin;
 mod directory;
 mod file;
+mod foreign_files;
 mod inventory;
 mod kind_resolver;
+mod master;
+mod master_record;
 mod object;
 mod parser;
 mod pending_deletions;
@@ -35,9 +41,11 @@ mod substitute_definitions;
 pub use addons::commands::{AddonCommandError, find_addon_losses, list_addons, run_addon_command};
 pub use addons::{ADDONS, Addon, AddonError, AddonSettings, update_enabled_addons};
 pub use builtin::apply_builtin_definitions;
-pub use directory::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
 pub use file::{FileContent, ManifestFile, ManifestProblem};
+pub use foreign_files::{CHART_FILE, normalize_path, read_kustomization, resembles_manifest};
 pub use kind_resolver::{KindResolver, ObjectError, ServedKind};
+pub use master::{MASTER_LABEL, MasterDuties};
+pub use master_record::{MASTER_CONFIG_MAP, MasterCandidate, parse_master_name, vacate_master};
 pub use object::{ManifestObject, ObjectId};
 pub use parser::{InvalidDocument, parse_documents};
 pub use pending_deletions::PendingDeletions;

@@ -24,7 +24,7 @@ const SOURCE_MANAGER_PREFIX: &str = "bramble-manifests/";
 /// The source and file that created an object. Objects that existed before they were in a manifest do not have it, and
 /// are never deleted.
 const MANIFEST_ANNOTATION: &str = "bramble.io/manifest";
-const INVENTORY_NAMESPACE: &str = "kube-system";
+pub(crate) const INVENTORY_NAMESPACE: &str = "kube-system";
 /// The key in the ConfigMap of an inventory.
 const INVENTORY_KEY: &str = "inventory";
 
@@ -34,6 +34,7 @@ pub struct ManifestSource {
     client: ApiClient,
     name: String,
     directory_id: String,
+    is_copied: bool,
     /// Set if all objects are [substitutes](crate::substitute_definitions) for the definitions of this controller.
     substituted_controller: Option<&'static str>,
 }
@@ -43,7 +44,18 @@ impl ManifestSource {
     /// of an administrator. `directory_id` identifies the directory with the files: an empty directory on a new card
     /// does not mean that the files of the former one were deleted. It is empty for add-ons.
     pub fn new(client: ApiClient, name: String, directory_id: String) -> Self {
-        Self { client, name, directory_id, substituted_controller: None }
+        Self { client, name, directory_id, is_copied: false, substituted_controller: None }
+    }
+
+    /// Sets whether the cluster has a copy of the files that this source gets.
+    pub(crate) fn with_copy(self, is_copied: bool) -> Self {
+        Self { is_copied, ..self }
+    }
+
+    /// Returns false if files were applied that are newer than the cluster's copy.
+    pub(crate) async fn has_current_copy(&self) -> Result<bool, ApiError> {
+        let inventory = self.load_inventory().await?;
+        Ok(inventory.is_copied || inventory.files.is_empty())
     }
 
     pub(crate) fn with_substituted_controller(self, controller: Option<&'static str>) -> Self {
@@ -93,6 +105,11 @@ impl ManifestSource {
                     "the manifests directory is not the one that was applied before: objects of missing files stay in the cluster"
                 );
             }
+        }
+        if mem::replace(&mut inventory.is_copied, self.is_copied) != self.is_copied
+            && !inventory.files.is_empty()
+        {
+            self.save_inventory(&inventory).await?;
         }
         Ok(inventory)
     }

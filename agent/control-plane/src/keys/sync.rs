@@ -1,7 +1,7 @@
 //! Keeps the keys and certificates of this node up to date. The node regularly tells the leader which storage
 //! keys, CAs and certificates it has, and gets what it lacks.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use sys::unix_now;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::keys::administrator_kubeconfig::NodeKubeconfig;
+use crate::keys::administrator_kubeconfig::{NodeKubeconfig, write_kubeconfig};
 use crate::keys::certificate_renewal::{CertificateRequirements, find_expiry_fault, find_issuer};
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
@@ -149,7 +149,8 @@ impl KeySync {
         let needs_certificates =
             !requirements.are_met_by(&credentials.certificates) && Instant::now() >= state.next_renewal;
         let files = self.files.clone();
-        let kubeconfig = sys::run_blocking(move || NodeKubeconfig::load(&files)).await;
+        let read_kubeconfig = move || (NodeKubeconfig::load(&files), files.kubeconfig_path().exists());
+        let (kubeconfig, has_kubeconfig) = sys::run_blocking(read_kubeconfig).await;
         let outdated_kubeconfig = kubeconfig.filter(|kubeconfig| {
             kubeconfig.ca_certificates != credentials.trusted_cas
                 || !requirements.is_current(&kubeconfig.certificate)
@@ -158,7 +159,8 @@ impl KeySync {
         let request = KeySyncRequest {
             report: report.clone(),
             csr: needs_certificates.then(|| pki::create_signing_request(&credentials.key)).transpose()?,
-            needs_administrator_certificate: outdated_kubeconfig.is_some(),
+            needs_administrator_certificate: outdated_kubeconfig.is_some()
+                || (self.member.vote && !has_kubeconfig),
         };
         let Some(response) = self.send_request(request).await? else {
             return self.renew_certificates_only(&credentials).await;
@@ -169,10 +171,14 @@ impl KeySync {
         let addresses: Vec<IpAddr> =
             self.member.addresses.iter().copied().chain(response.cluster_address).collect();
         let credentials = self.install_keys(&credentials, &response, &addresses).await?;
-        if let (Some(kubeconfig), Some(administrator)) = (outdated_kubeconfig, &response.administrator) {
-            let (files, cas, administrator) =
-                (self.files.clone(), credentials.trusted_cas.clone(), administrator.clone());
-            sys::run_blocking(move || kubeconfig.renew(&files, &cas, &administrator)).await?;
+        if let Some(administrator) = response.administrator.clone() {
+            let (files, cas) = (self.files.clone(), credentials.trusted_cas.clone());
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.member.port));
+            let write = move || match outdated_kubeconfig {
+                Some(kubeconfig) => kubeconfig.renew(&files, &cas, &administrator),
+                None => write_kubeconfig(&files, address, &cas, &administrator),
+            };
+            sys::run_blocking(write).await?;
         }
         let has_progressed = self
             .status

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use certificate_rules::SiteSnapshot;
 use cluster::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
@@ -37,6 +37,7 @@ const VOTER_SELECTION_INTERVAL: Duration = Duration::from_secs(1);
 const SYSTEM_OBJECTS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Prefix of the store's keys for Node objects.
 const NODE_KEY_PREFIX: &str = "/registry/core/nodes/";
+const SYSTEM_CONFIG_MAP_PREFIX: &str = "/registry/core/configmaps/kube-system/";
 /// How long a member without a Node object may be unhealthy before it is removed. A node that has just joined
 /// creates its Node object within seconds.
 const REMOVE_STALE_MEMBER_AFTER: Duration = Duration::from_secs(120);
@@ -219,6 +220,7 @@ impl LeaderTasks {
     async fn manage_voters(self) {
         let mut status = self.store.status();
         let mut members = self.roster.subscribe();
+        let mut master_watch = MasterWatch::default();
         loop {
             let membership = self.raft_membership(&status.borrow_and_update().clone());
             if let Some(change) = plan_membership_change(&membership) {
@@ -240,6 +242,7 @@ impl LeaderTasks {
                 continue;
             }
             self.remove_stale_members().await;
+            self.vacate_lost_master(&mut master_watch).await;
             // The single learner of an only voter stays a learner.
             let is_promoting =
                 !membership.learners.is_empty() && membership.voters.len() + membership.learners.len() > 2;
@@ -248,6 +251,26 @@ impl LeaderTasks {
                 _ = members.changed() => {}
                 () = tokio::time::sleep(VOTER_SELECTION_INTERVAL) => {}
             }
+        }
+    }
+
+    /// Lets another node take the duties of a master that has left, or has been offline for as long as a voter may be.
+    async fn vacate_lost_master(&self, watch: &mut MasterWatch) {
+        let record = self.store.get(&format!("{SYSTEM_CONFIG_MAP_PREFIX}{}", manifests::MASTER_CONFIG_MAP));
+        let Some(name) = record.and_then(|record| manifests::parse_master_name(&record.value)) else {
+            return;
+        };
+        let may_be_master = self.roster.find_by_name(&name).is_some_and(|member| member.vote);
+        let offline_time =
+            watch.measure_offline_time(&name, self.node_health.may_be_alive(&name), Instant::now());
+        if may_be_master && offline_time.is_none_or(|time| time < self.settings.voter_replacement_delay) {
+            return;
+        }
+        *watch = MasterWatch::default();
+        let client = self.api_server.in_process_client(node_client::system_user());
+        match manifests::vacate_master(&client, &name).await {
+            Ok(()) => tracing::info!(node = %name, "released duties of master"),
+            Err(error) => tracing::debug!(node = %name, %error, "cannot release duties of master yet"),
         }
     }
 
@@ -313,6 +336,19 @@ impl LeaderTasks {
             candidates: candidates.collect(),
             voter_replacement_delay: self.settings.voter_replacement_delay,
         }
+    }
+}
+
+/// Since when a node has been both the master and offline. A node that returns takes the duties before its first heartbeat, so
+/// the time of its last heartbeat would take them away again.
+#[derive(Default)]
+struct MasterWatch(Option<(String, Instant)>);
+
+impl MasterWatch {
+    fn measure_offline_time(&mut self, master: &str, is_alive: bool, now: Instant) -> Option<Duration> {
+        let since = self.0.take().filter(|(name, _)| name == master).map_or(now, |(_, since)| since);
+        self.0 = (!is_alive).then(|| (master.to_owned(), since));
+        (!is_alive).then(|| now - since)
     }
 }
 

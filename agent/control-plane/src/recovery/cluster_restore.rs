@@ -11,6 +11,7 @@ use cluster::member_roster::MEMBER_KEY_PREFIX;
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey};
+use manifests::MASTER_LABEL;
 use serde_json::Value;
 use store::{KeyspaceSnapshot, KvRecord, Revision};
 
@@ -27,7 +28,6 @@ pub const REVISIONS_PER_INCARNATION: Revision = 1 << 20;
 const NODE_KEY_PREFIX: &str = "/registry/core/nodes/";
 /// Prefix of the store's keys for PersistentVolumes.
 pub const VOLUME_KEY_PREFIX: &str = "/registry/core/persistentvolumes/";
-const MASTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// The node on which a cluster is restored.

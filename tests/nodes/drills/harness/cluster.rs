@@ -14,7 +14,7 @@ use super::receiver::NotificationReceiver;
 pub(super) const CLOCK_SPEED: u32 = 20;
 /// Drills that run side by side share a list for this time, to save processor time.
 const LIST_LIFETIME: Duration = Duration::from_secs(2);
-/// Only the master has a kubeconfig. The owner has a copy of it, as the tutorial advises.
+/// A new card has no kubeconfig until it has joined. The owner has a copy, as the tutorial advises.
 const OWNER_KUBECONFIG: &str = "owner.kubeconfig";
 
 pub struct DrillCluster {

@@ -1,18 +1,15 @@
 //! Reads as much of `kustomization.yaml` as is needed to check the files next to it. It renders nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use agent_socket::{FindingStatus, ManifestText};
-use manifests::ManifestObject;
-use resources::encoding::yaml::read_document;
-use resources::str_at;
+use manifests::{ManifestObject, normalize_path, read_kustomization};
 use serde_json::Value;
 
 use crate::findings::{FindingList, INVALID_OBJECT_REMEDY};
 use crate::text_fields::{TextField, text_fields};
 
-const FILE_NAMES: [&str; 2] = ["kustomization.yaml", "kustomization.yml"];
 /// The fields that name files which are not complete objects.
 const FRAGMENT_FIELDS: [&str; 8] = [
     "configMapGenerator.files",
@@ -45,15 +42,7 @@ impl Kustomizations {
         let mut kustomizations = Self::default();
         for file in files {
             let path = normalize_path(Path::new(&file.name));
-            if !FILE_NAMES.iter().any(|name| path.ends_with(name)) {
-                continue;
-            }
-            // Flux has a kind of the same name, which is an object.
-            let document = read_document(&file.text).map(|document| document.value).ok();
-            let Some(value) = document.filter(|value| !str_at(value, "/apiVersion").contains("fluxcd.io"))
-            else {
-                continue;
-            };
+            let Some(value) = read_kustomization(&path, &file.text) else { continue };
             let (directory, fields) = (path.parent().unwrap_or(&path), text_fields(&value));
             for field in fields.iter().filter(|field| FRAGMENT_FIELDS.contains(&field.path.as_str())) {
                 // A generator can name a file as `KEY=PATH`.
@@ -150,17 +139,4 @@ fn changes_objects(field: &TextField) -> bool {
     let name = field.path.split('.').next().unwrap_or_default();
     let is_remote = field.text.contains("://") || field.text.starts_with("github.com/");
     !NEUTRAL_FIELDS.contains(&name) || (name == "resources" && is_remote)
-}
-
-/// Resolves `.` and `..` without the file system.
-fn normalize_path(path: &Path) -> PathBuf {
-    let mut result = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir if result.file_name().is_some() => drop(result.pop()),
-            _ => result.push(component),
-        }
-    }
-    result
 }

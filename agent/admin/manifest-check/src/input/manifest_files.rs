@@ -3,13 +3,11 @@
 use std::path::Path;
 
 use agent_socket::{FindingStatus, ManifestText};
-use resources::encoding::yaml::read_documents;
+use manifests::{CHART_FILE, resembles_manifest};
 
 use super::hidden_values::Variables;
 use super::kustomizations::Kustomizations;
 use crate::findings::{FindingList, InputObject};
-
-const CHART_FILE: &str = "Chart.yaml";
 
 pub(crate) fn read_objects(
     files: &[ManifestText],
@@ -58,15 +56,4 @@ pub(crate) fn read_objects(
         }
     }
     objects
-}
-
-/// A kubeconfig also has `apiVersion` and `kind`, but neither `metadata` nor `spec`.
-fn resembles_manifest(text: &str) -> bool {
-    read_documents(text).iter().any(|result| match result {
-        Ok(document) => {
-            let has_any = |fields: &[&str]| fields.iter().any(|field| document.value.get(field).is_some());
-            has_any(&["apiVersion", "kind"]) && has_any(&["metadata", "spec", "items"])
-        }
-        Err(_) => text.contains("apiVersion"),
-    })
 }

@@ -139,6 +139,9 @@ pub struct AgentInfo {
     /// The addresses at which other nodes reach this node. Without a cluster, the address that the node would use.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
+    /// The name of the node that has the duties of the master, if it is known.
+    #[serde(default)]
+    pub master: Option<String>,
     /// The name of the Raft leader, if it is known.
     pub leader: Option<String>,
     /// The names of the Raft voters.

@@ -15,9 +15,10 @@ use cluster::join::ClusterNetworks;
 use cluster_settings::SettingsSection;
 use dns::mdns::MulticastNames;
 use floating_address::{AddressSection, FloatingAddressTask};
-use manifests::{ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory};
+use manifests::{MasterCandidate, MasterDuties};
 use node_address::{report_duplicate_addresses, report_range_overlap};
 use problem_service::NotifierTask;
+use tokio::sync::watch;
 
 use super::NodeStarter;
 use crate::maintenance::backups::{node_data_sources, restic_host, start_backups};
@@ -182,24 +183,26 @@ impl NodeStarter<'_> {
         ));
     }
 
-    pub(super) fn start_manifest_directory(&self) {
-        let default_directory = self.config.data_dir.join("manifests");
-        if self.config.manifests_dir.is_none() && !self.state.first {
-            warn_about_unused_directory(&default_directory);
-        } else {
-            let manifests = self.config.manifests_dir.clone().unwrap_or(default_directory);
-            for (path, kind) in [
-                (manifests, ManifestDirectoryKind::Manifests),
-                (self.config.data_dir.join("static"), ManifestDirectoryKind::StaticCharts),
-            ] {
-                let (node_name, node_client) = (self.state.member.name.clone(), self.client.clone());
-                let directory = ManifestDirectory { path, kind, node_name, node_client };
-                let (access, faults) = (self.plane.administrator_access(), self.spawner.faults.clone());
-                self.spawner.spawn_until_shutdown(async move {
-                    directory.run(|| access.create_client(), faults).await
-                });
-            }
-        }
+    pub(super) fn start_master_duties(&self) -> watch::Receiver<Option<String>> {
+        let (master_name, receiver) = watch::channel(None);
+        let duties = MasterDuties {
+            node: MasterCandidate {
+                name: self.state.member.name.clone(),
+                key: self.state.member.key.clone(),
+                may_vote: self.state.member.vote,
+                is_first: self.state.first,
+                incarnation: self.state.incarnation,
+                has_manifests_dir: self.config.manifests_dir.is_some(),
+            },
+            data_dir: self.config.data_dir.clone(),
+            manifests_dir: self.config.manifests_dir.clone(),
+            node_client: self.client.clone(),
+            faults: self.spawner.faults.clone(),
+            master_name,
+        };
+        let access = self.plane.administrator_access();
+        self.spawner.spawn_until_shutdown(async move { duties.run(|| access.create_client()).await });
+        receiver
     }
 
     pub(super) fn start_log_format_report(&self) {

@@ -409,7 +409,7 @@ impl NodeStarter<'_> {
         let settings = &self.state.settings;
         let mut labels = self.config.labels.clone();
         if self.state.first {
-            labels.insert("node-role.kubernetes.io/control-plane".into(), String::new());
+            labels.insert(manifests::MASTER_LABEL.into(), String::new());
         }
         Ok(kubelet::KubeletConfig {
             node_name: self.state.member.name.clone(),

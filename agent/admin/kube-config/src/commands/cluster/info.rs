@@ -63,6 +63,7 @@ struct NodeInfo {
     node: String,
     addresses: Vec<IpAddr>,
     role: AgentRole,
+    master: Option<String>,
     leader: Option<String>,
     voters: Vec<String>,
     problem: Option<String>,
@@ -84,6 +85,7 @@ impl From<AgentInfo> for NodeInfo {
             node: info.node,
             addresses: info.addresses,
             role: info.role,
+            master: info.master,
             leader: info.leader,
             voters: info.voters,
             problem: info.problem,
@@ -265,6 +267,7 @@ fn print_node_info(info: &AgentInfo) {
     println!("address: {}", format_addresses(info));
     println!("role: {}", info.role);
     if info.role.is_in_cluster() {
+        println!("master: {}", info.master.as_deref().unwrap_or("unknown"));
         println!(
             "leader: {}",
             info.leader.as_deref().unwrap_or("none: a majority of the voters is unreachable")
