@@ -8,4 +8,5 @@ mod long_shutdown;
 mod object_writer;
 mod outage;
 mod prerequisites;
+mod replacement;
 mod versions;
