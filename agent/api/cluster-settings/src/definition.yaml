@@ -41,6 +41,12 @@ spec:
               timeZone:
                 description: The time zone of backups and updates, such as Europe/Helsinki. The default is UTC.
                 type: string
+              addons:
+                description: >-
+                  The add-ons that the leader enables. An add-on that leaves the list keeps running with its data,
+                  until `kube-config disable-addon` deletes it.
+                type: array
+                items: {type: string, enum: [gateway-api, monitoring, registry, sleep, traefik]}
               backups:
                 description: Nightly backups of the cluster's state and its local volumes.
                 type: object

@@ -16,6 +16,7 @@ pub struct SettingsSpec {
     pub cluster_address: Option<String>,
     pub address_pool: Option<String>,
     pub time_zone: Option<String>,
+    pub addons: Option<Vec<String>>,
     pub backups: Option<BackupsSpec>,
     pub notifications: Option<NotificationsSpec>,
     pub muted_problems: Option<Vec<String>>,
@@ -114,6 +115,10 @@ pub struct AuditSpec {
 }
 
 impl SettingsSpec {
+    pub fn lists_addon(&self, name: &str) -> bool {
+        self.addons.iter().flatten().any(|listed| listed == name)
+    }
+
     pub fn keeps_deleted_volumes(&self) -> bool {
         self.volumes.keep_deleted.unwrap_or(true)
     }

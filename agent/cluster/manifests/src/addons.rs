@@ -187,13 +187,13 @@ impl Addon {
     }
 }
 
-/// Updates all enabled add-ons to the versions in this program. Those that are up to date cause no writes.
-/// A refused object does not affect the other add-ons.
+/// Enables the add-ons that the cluster's settings list, and updates all enabled add-ons to the versions in this program.
+/// Those that are up to date cause no writes. A refused object does not affect the other add-ons.
 pub async fn update_enabled_addons(client: &ApiClient, settings: AddonSettings) -> Result<(), AddonError> {
-    let mut problems = Vec::new();
+    let (spec, mut problems) = (cluster_settings::read_settings(client).await?, Vec::new());
     for addon in &ADDONS {
         let source = addon.migrated_source(client).await?;
-        if source.applied_objects().await?.is_some() {
+        if spec.lists_addon(addon.name) || source.applied_objects().await?.is_some() {
             problems.extend(source.synchronize(addon.current_manifests(client, settings).await?).await?);
         }
     }
@@ -254,6 +254,13 @@ mod tests {
             assert!(std::ptr::eq(Addon::find(addon.name).unwrap(), addon));
         }
         assert!(Addon::find("dns").is_none());
+    }
+
+    #[test]
+    fn settings_accept_exactly_the_names_of_the_addons() {
+        let definition = include_str!("../../../api/cluster-settings/src/definition.yaml");
+        let names = ADDONS.each_ref().map(|addon| addon.name).join(", ");
+        assert!(definition.contains(&format!("enum: [{names}]")), "spec.addons lacks one of {names}");
     }
 
     /// On a Raspberry Pi with 1 GB, pods can use about 600 MiB.

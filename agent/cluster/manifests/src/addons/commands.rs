@@ -16,6 +16,11 @@ pub enum AddonCommandError {
     Unknown(String),
     #[error("{0} is part of every node and cannot be stopped")]
     BuiltIn(String),
+    #[error(
+        "the cluster's settings would enable {0} again: first remove it from spec.addons, in your manifest or with \
+         `kubectl edit clustersettings cluster`"
+    )]
+    Listed(&'static str),
     #[error("cannot start the addon {0}")]
     Enable(&'static str, #[source] AddonError),
     #[error("cannot stop the addon {0}")]
@@ -40,7 +45,9 @@ pub async fn run_addon_command(
             }
         }
         AddonRequest::Disable { names } => {
-            for addon in find_addons(&names, false)? {
+            let addons = find_addons(&names, false)?;
+            ensure_not_listed(client, &addons).await?;
+            for addon in addons {
                 let result = addon.disable(client).await;
                 let kept_objects = result.map_err(|error| AddonCommandError::Disable(addon.name, error))?;
                 progress.report(format!("Stopped addon: {}", addon.name));
@@ -68,6 +75,17 @@ pub async fn find_addon_losses(
         }
     }
     Ok(AddonLosses::Objects(objects))
+}
+
+async fn ensure_not_listed(client: &ApiClient, addons: &[&'static Addon]) -> Result<(), AddonCommandError> {
+    for addon in addons {
+        let spec = cluster_settings::read_settings(client).await;
+        if spec.map_err(|error| AddonCommandError::Disable(addon.name, error.into()))?.lists_addon(addon.name)
+        {
+            return Err(AddonCommandError::Listed(addon.name));
+        }
+    }
+    Ok(())
 }
 
 /// Checks all names before anything is changed. Built-in features can be enabled, which does nothing.
