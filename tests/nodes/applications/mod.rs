@@ -2,6 +2,7 @@
 
 mod addons;
 mod confirmations;
+mod git;
 mod helm_charts;
 mod manifests;
 pub mod notifications;

@@ -10,7 +10,11 @@ const CLUSTER_ADDRESS: &str = "192.168.1.50";
 const LIST_ENTRY: &str = "<p>Milk\n";
 
 pub(crate) fn code_blocks(language: &str) -> Vec<&'static str> {
-    let blocks = TUTORIAL.split("```").skip(1).step_by(2);
+    code_blocks_of(TUTORIAL, language)
+}
+
+pub(crate) fn code_blocks_of(page: &'static str, language: &str) -> Vec<&'static str> {
+    let blocks = page.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 

@@ -12,7 +12,10 @@ use crate::rules::recovery_key::RecoveryKeyError;
 /// The text is shown to the user.
 #[derive(Debug, thiserror::Error)]
 pub enum AutoBackupError {
-    #[error("nightly backups are off: `kube-config auto-backup enable TARGET` turns them on")]
+    #[error(
+        "nightly backups are off: `kube-config auto-backup enable TARGET` turns them on. To restore from the backups of \
+         another cluster, add --key FILE"
+    )]
     Disabled,
     #[error(
         "the target has the backups of an earlier setup. To continue them, type `kube-config auto-backup enable --key \
@@ -20,8 +23,8 @@ pub enum AutoBackupError {
     )]
     UnknownRepository,
     #[error(
-        "the target has the backups of another cluster: choose an empty directory, or bring back that cluster with \
-         `kube-config auto-backup restore`"
+        "the target has the backups of another cluster, which stay unchanged: choose an empty directory for this cluster. \
+         `kube-config auto-backup restore --key FILE --claims --images --home-ca` takes over the data of that cluster"
     )]
     OtherCluster,
     #[error(

@@ -9,6 +9,7 @@ mod maintenance;
 pub(crate) mod node_data;
 mod runs;
 mod settings_section;
+pub(crate) mod source;
 
 use std::io;
 use std::sync::atomic::AtomicBool;
@@ -17,7 +18,6 @@ use std::sync::{Arc, Weak};
 use agent_socket::{AutoBackupRequest, AutoBackupResponse, BackupSnapshot, ProgressReporter};
 use api_client::ApiClient;
 use bytes::Bytes;
-use cluster_settings::SettingsSecret;
 use local_volumes::{PeerStream, VolumeCopyService};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
@@ -29,7 +29,7 @@ use crate::error::{AutoBackupError, Result};
 use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;
 use crate::rules::recovery_key::RecoveryKey;
-use crate::rules::settings::{BackupSettings, SECRETS};
+use crate::rules::settings::BackupSettings;
 
 /// Returns the records of this node's replica whose keys have a prefix.
 pub type StoreLister = Box<dyn Fn(&str) -> Vec<store::KvRecord> + Send>;
@@ -123,15 +123,6 @@ impl BackupService {
             &ProgressReporter::silent(),
         )
         .await
-    }
-
-    /// Returns a backup of the state in the format of `kube-config backup`. The settings come from the API, because this
-    /// node may have no replica.
-    pub(crate) async fn download_state(&self, state: &BackupSnapshot) -> Result<Vec<u8>> {
-        let secret = SettingsSecret::read(&self.create_client().await?, SECRETS.published).await?;
-        let (settings, id) = (secret.parse::<BackupSettings>(), state.id.clone());
-        let target = settings.ok_or(AutoBackupError::Disabled)?.target;
-        self.run_restic(&target, move |restic| restic.read_state(&id)).await
     }
 
     async fn ask_leader<T: DeserializeOwned>(

@@ -26,6 +26,10 @@ pub enum NamespaceRestoreError {
          claim first"
     )]
     UnsuitableClaim(String),
+    #[error(
+        "a restore of all objects of {0} is unfinished: `kube-config info` says how to continue it or to give it up"
+    )]
+    OtherRestoreUnfinished(String),
     #[error("the backup has no such object. It has these {0}")]
     NoSuchObject(String),
     #[error("{0} is damaged in this backup: choose another backup with --at")]

@@ -1,5 +1,5 @@
-//! Returns the objects of one namespace to a backup of the cluster's state. The crate `auto-backup` selects the backup
-//! and restores the volumes.
+//! Returns the objects of one namespace to a backup of the cluster's state, or only its claims and Secrets. The crate
+//! `auto-backup` selects the backup and restores the volumes.
 //!
 //! ```text
 //! saved ClusterObjects ──▶ SavedNamespace ──┐

@@ -3,10 +3,11 @@
 use resources::{array_at, str_at};
 use serde_json::{Map, Value, json};
 
-use crate::object::{CLAIMS, JOBS, PODS, SERVICES, StateObject, VOLUMES};
+use crate::object::{CLAIMS, JOBS, PODS, RESTORED_ANNOTATION, SERVICES, StateObject, VOLUMES};
 
 /// Controllers record the state of one object in the annotations with these prefixes.
-const CONTROLLER_ANNOTATIONS: [&str; 8] = [
+const CONTROLLER_ANNOTATIONS: [&str; 9] = [
+    RESTORED_ANNOTATION,
     "bramble.io/deletion",
     "deployment.kubernetes.io/",
     "deprecated.daemonset.template.generation",

@@ -23,6 +23,10 @@ pub struct RestoreMarker {
     #[serde(skip)]
     pub blocks_pods: bool,
     pub backup_id: String,
+    /// True if the backup is read with a recovery key.
+    pub uses_key: bool,
+    /// True if only claims and Secrets are restored.
+    pub fills_claims: bool,
     pub undo_backup_id: Option<String>,
     /// The ID of the snapshot that each claim has got.
     pub restored_claims: BTreeMap<String, String>,

@@ -1,6 +1,7 @@
 //! Decides what a restore does with each object.
 
 pub(crate) mod claims;
+mod filling;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +36,7 @@ pub(crate) struct PlannedObject {
 
 #[derive(Default)]
 pub struct NamespacePlan {
-    pub(crate) namespace: String,
+    pub namespace: String,
     /// In the order of their writes.
     pub(crate) objects: Vec<PlannedObject>,
     pub(crate) deletions: Vec<StateObject>,
@@ -61,16 +62,7 @@ impl NamespacePlan {
         if SYSTEM_NAMESPACES.contains(&name) {
             return Err(NamespaceRestoreError::SystemNamespace(name.to_owned()));
         }
-        // Stopping the pods would complete the deletion of a claim, which can erase its data.
-        let claims = present.select(|key| key.namespace == name && key.resource() == CLAIMS);
-        let mut containers = present.find(NAMESPACES, "", name).into_iter().chain(claims);
-        if let Some(object) =
-            containers.find(|object| object.is_being_deleted() && !present.is_derived(object))
-        {
-            return Err(NamespaceRestoreError::BeingDeleted(object.to_string()));
-        }
-        let marker = RestoreMarker::find(present, name);
-        let mut plan = Self { namespace: name.to_owned(), marker, ..Self::default() };
+        let mut plan = Self::begin(name, present)?;
         for object in saved.objects.iter().filter(|object| !object.is(CLAIMS)) {
             plan.add_own_object(object, present);
         }
@@ -81,9 +73,25 @@ impl NamespacePlan {
             let note = "it is damaged in the backup".to_owned();
             plan.steps.push(NamespacePlanStep { action: "skip".to_owned(), object: key.to_string(), note });
         }
-        plan.objects.sort_by_key(|object| object.saved.key.write_order());
-        plan.steps.sort_by(|a, b| a.action.cmp(&b.action));
-        Ok(plan)
+        Ok(plan.into_sorted())
+    }
+
+    fn begin(name: &str, present: &ClusterObjects) -> Result<Self> {
+        // Stopping the pods would complete the deletion of a claim, which can erase its data.
+        let claims = present.select(|key| key.namespace == name && key.resource() == CLAIMS);
+        let mut containers = present.find(NAMESPACES, "", name).into_iter().chain(claims);
+        if let Some(object) =
+            containers.find(|object| object.is_being_deleted() && !present.is_derived(object))
+        {
+            return Err(NamespaceRestoreError::BeingDeleted(object.to_string()));
+        }
+        Ok(Self { namespace: name.to_owned(), marker: RestoreMarker::find(present, name), ..Self::default() })
+    }
+
+    fn into_sorted(mut self) -> Self {
+        self.objects.sort_by_key(|object| object.saved.key.write_order());
+        self.steps.sort_by(|a, b| a.action.cmp(&b.action));
+        self
     }
 
     pub fn has_changes(&self) -> bool {

@@ -14,7 +14,7 @@ use crate::state::ClusterObjects;
 const POD_SPEC_POINTERS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 
 pub struct SavedNamespace {
-    pub(crate) name: String,
+    pub name: String,
     /// The Namespace and its objects, without the derived objects.
     pub(crate) objects: Vec<StateObject>,
     /// The objects outside of the namespace that its applications need.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use resources::encoding::yaml::write_document;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::error::{NamespaceRestoreError, Result};
@@ -47,8 +48,26 @@ impl ClusterObjects {
         self.keys().filter(move |key| is_selected(key)).filter_map(|key| self.get(key))
     }
 
+    /// Leaves out the objects that cannot be parsed. `namespace` is empty for a cluster-scoped kind.
+    pub fn parse_all<T: DeserializeOwned>(
+        &self,
+        resource: GroupResource<'_>,
+        namespace: &str,
+    ) -> impl Iterator<Item = T> {
+        let objects = self.select(move |key| key.resource() == resource && key.namespace == namespace);
+        objects.filter_map(|object| serde_json::from_value(object.value).ok())
+    }
+
     pub fn list_namespaces(&self) -> Vec<String> {
-        self.keys().filter(|key| key.resource() == NAMESPACES).map(|key| key.name.clone()).collect()
+        self.list_names(NAMESPACES)
+    }
+
+    pub fn list_nodes(&self) -> Vec<String> {
+        self.list_names(("core", "nodes"))
+    }
+
+    fn list_names(&self, resource: GroupResource<'_>) -> Vec<String> {
+        self.keys().filter(|key| key.resource() == resource).map(|key| key.name.clone()).collect()
     }
 
     /// Whether the cluster or an operator creates the object from other objects.

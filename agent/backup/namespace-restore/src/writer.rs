@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{NamespaceRestoreError, Result};
 use crate::marker::RestoreMarker;
-use crate::object::{DEPLOYMENTS, PODS, REPLICA_SETS, StateObject, WriteOrder};
+use crate::object::{CLAIMS, DEPLOYMENTS, PODS, REPLICA_SETS, RESTORED_ANNOTATION, StateObject, WriteOrder};
 use crate::plan::{NamespacePlan, ObjectAction, PlannedObject};
 use crate::requests::{FIELD_MANAGER, ObjectRequests, POLL_INTERVAL};
 
@@ -93,6 +93,18 @@ impl<'a> NamespaceWriter<'a> {
         for object in self.select(..WriteOrder::Pod) {
             // An operator should find its objects linked when it starts. `finish` tries again and reports errors.
             let _ = self.restore_ownership(object).await;
+        }
+        Ok(())
+    }
+
+    /// The record outlasts the marker, so that a repeated command does not discard what the pods have written since.
+    pub async fn record_restored_claims(&self, marker: &RestoreMarker) -> Result<()> {
+        for claim in self.api.list(CLAIMS, "PersistentVolumeClaim", &self.plan.namespace).await? {
+            if let Some(id) = marker.restored_claims.get(&claim.key.name) {
+                self.api
+                    .patch(&claim, json!({"metadata": {"annotations": {RESTORED_ANNOTATION: id}}}))
+                    .await?;
+            }
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ use crate::maintenance::backups::{node_data_sources, restic_host};
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
 const HAS_FOREIGN_LEADER: &str = "another node answers as a leader, but this node does not follow it. If that node got a new card and created another cluster, run kube-config disable-node there, and then this command again";
+const IS_OTHER_CLUSTER: &str = "these are the backups of another cluster. To take over its data, add --claims --images --home-ca, or --namespace NAME. To bring back that whole cluster instead, first type kube-config disable-node, which deletes this node's state";
 
 /// The lost nodes that a restore removes from the cluster. The restoring node gets their volumes.
 enum ReplacedNodes<'a> {
@@ -106,6 +107,7 @@ impl NodeAgent {
         if self.running_node().is_some_and(|node| node.state.cluster_id == backup.cluster_id()) {
             progress.report("The cluster already runs, so only missing data is restored");
         } else {
+            ensure!(self.running_node().is_none() || self.no_leader_fault().is_some(), IS_OTHER_CLUSTER);
             self.ensure_not_in_cluster()?;
             let archive = backup.download_state(&host, progress).await?;
             self.restore_state(archive, request.address, ReplacedNodes::All(&backup), false, progress)
@@ -143,6 +145,7 @@ impl NodeAgent {
         Ok(NamespaceRestore {
             service,
             command,
+            key: request.key.as_deref().map(RecoveryKey::parse_read_only).transpose()?,
             request,
             decode: decrypt_records,
             fetch_state: Box::new(move || {

@@ -6,7 +6,7 @@ mod disks;
 mod listing;
 mod restore;
 mod ssh_hint;
-mod target;
+pub(crate) mod target;
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! The messages that read a nightly backup, or return one namespace to it. They have routes of their own, because an
+//! The messages that read a nightly backup, or restore parts of it. They have routes of their own, because an
 //! earlier agent would ignore a namespace in the request that restores the whole cluster.
 
 use serde::{Deserialize, Serialize};
@@ -21,10 +21,17 @@ pub struct BackupObjectQuery {
     pub object: Option<String>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// Restores parts of a running cluster. It has no `Debug`, because the recovery key is a secret.
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NamespaceRestoreRequest {
-    pub namespace: String,
+    /// With a recovery key, the restore only reads the backups of that key, which can be from another cluster.
+    pub key: Option<String>,
+    pub namespaces: Vec<String>,
+    /// Restores only the data of the cluster's claims with their Secrets. Without `namespaces`, this covers all namespaces.
+    pub fills_claims: bool,
+    pub restores_images: bool,
+    pub restores_home_ca: bool,
     pub at: Option<String>,
     /// Lets a claim whose data is lost get an empty volume.
     pub allows_empty_volumes: bool,
@@ -33,7 +40,7 @@ pub struct NamespaceRestoreRequest {
 }
 
 /// Asks what a restore would change.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NamespacePlanQuery {
     pub restore: NamespaceRestoreRequest,

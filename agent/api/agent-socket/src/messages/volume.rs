@@ -71,7 +71,8 @@ pub enum VolumeRequest {
     },
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// It has no `Debug`, because the recovery key is a secret.
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRestoreRequest {
     Restore {
@@ -84,6 +85,8 @@ pub enum VolumeRestoreRequest {
     Overwrite { claim: ClaimName, at: Option<String> },
     /// `path` is relative to the volume's directory.
     RestorePath { claim: ClaimName, at: Option<String>, path: String },
+    /// Reads the backups of a recovery key. An earlier agent would ignore a field with the key, and use its own backups.
+    WithKey { key: String, request: Box<Self> },
 }
 
 /// Frees space for data that `kube-config` is about to write to an existing directory.

@@ -172,7 +172,7 @@ impl BackupService {
         }
         match (survey.data_of(volume).find(|data| data.is_usable()), snapshot) {
             (None, Some(snapshot)) => {
-                let lost = self.restore_snapshot(command, claim, snapshot, node).await?;
+                let lost = self.own_source().restore_snapshot(command, claim, snapshot, node).await?;
                 report.has_restored = true;
                 if !lost.is_empty() {
                     self.record_lost_files(snapshot, &lost).await?;

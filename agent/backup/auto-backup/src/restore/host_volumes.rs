@@ -27,6 +27,7 @@ use crate::rules::selection::select_companion;
 use crate::rules::snapshots::format_local_time;
 use crate::service::BackupService;
 use crate::service::node_data::{ensure_application_path, read_restore_notes};
+use crate::service::source::BackupSource;
 
 pub(super) async fn find_hand_made_volume(
     command: &VolumeCommand<'_>,
@@ -67,7 +68,7 @@ fn ensure_directory_is_free(directories: &VolumeDirectories, path: &Path, needs_
     Ok(())
 }
 
-impl BackupService {
+impl BackupSource<'_> {
     /// Fills the directory on this node. The error is [`LostFiles`] if the intact files were restored.
     pub(super) async fn restore_hand_made_volume(
         &self,
@@ -81,14 +82,16 @@ impl BackupService {
         })?;
         ensure!(
             nodes.is_empty() || nodes.contains(own_name),
-            "the volume of {claim} was created by hand: type `kube-config volume restore {claim} --at {}` on {}",
+            "the volume of {claim} was created by hand: type `kube-config volume restore {claim}{} --at {}` on {}",
+            self.key_option(),
             snapshot.id,
             nodes.join(" or ")
         );
         let awaited =
             read_restore_notes(&command.client).await?.awaited.into_iter().find(|data| data.path == path);
         let needs_disk = awaited.as_ref().is_some_and(|data| data.is_on_separate_disk);
-        let (directories, directory) = (VolumeDirectories::new(&self.sources.data_dir), path.to_owned());
+        let (directories, directory) =
+            (VolumeDirectories::new(&self.service.sources.data_dir), path.to_owned());
         sys::run_file_operation(path, move || ensure_directory_is_free(&directories, &directory, needs_disk))
             .await??;
         if awaited.is_none() {
@@ -107,11 +110,8 @@ impl BackupService {
             path.display()
         ));
         let (source, directory) = (snapshot.clone(), path.to_owned());
-        let lost_list = self.sources.restored_dir(&format!("damaged-files-{}.txt", snapshot.id));
-        let advice = format!(
-            "{} lists the damaged files. `kube-config auto-backup check` repairs the repository",
-            lost_list.display()
-        );
+        let lost_list = self.service.sources.restored_dir(&format!("damaged-files-{}.txt", snapshot.id));
+        let advice = format!("{} lists the damaged files. {}", lost_list.display(), self.repair_advice());
         let mut lost = self
             .run_download(move |restic| restic.download_host_volume(&source, &directory, &lost_list))
             .await?;
@@ -123,7 +123,9 @@ impl BackupService {
         command.progress.report(format!("Restored {claim} on {own_name}"));
         if lost.is_empty() { Ok(()) } else { Err(LostFiles(lost).into()) }
     }
+}
 
+impl BackupService {
     /// A repeated command skips the volume, and still has to name its damaged files.
     pub(super) async fn record_lost_files(
         &self,
@@ -177,7 +179,7 @@ impl BackupService {
                 } else if std::mem::take(&mut needs_download) {
                     report_companion(snapshots, &restore.state, snapshot, command.progress);
                     report.add_if_older(&restore.state, snapshot);
-                    match self.restore_hand_made_volume(command, volume, snapshot).await {
+                    match self.own_source().restore_hand_made_volume(command, volume, snapshot).await {
                         Ok(()) => report.has_restored = true,
                         Err(error) if error.is::<LostFiles>() => {
                             self.record_lost_files(snapshot, &error).await?

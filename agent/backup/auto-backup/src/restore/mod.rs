@@ -1,8 +1,10 @@
-//! Brings back one volume, one namespace, or a whole cluster.
+//! Brings back volumes, namespaces, images, the home CA, or a whole cluster.
 
 mod choices;
 pub(crate) mod cluster;
+mod home_ca;
 mod host_volumes;
+mod images;
 pub(crate) mod namespace;
 mod nodes;
 pub(crate) mod objects;

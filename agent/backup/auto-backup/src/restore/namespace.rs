@@ -1,4 +1,4 @@
-//! `kube-config auto-backup restore --namespace`. The crate `namespace-restore` plans and writes the objects.
+//! `kube-config auto-backup restore` for parts of a running cluster. The crate `namespace-restore` plans and writes the objects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,15 +21,19 @@ use sys::{format_error_chain, format_size, unix_now};
 use volume_commands::VolumeCommand;
 
 use super::choices::{report_companion, select_backup};
+use super::home_ca::StoredHomeCa;
 use super::host_volumes::record_awaited_data;
+use super::images::ImageRestore;
 use super::objects::{StateDecoder, decode_objects};
 use crate::node_data::host_paths::list_allowed_nodes;
 use crate::node_data::restored_state::AwaitedData;
 use crate::repository::lost_files::LostFiles;
 use crate::rules::claims::hand_made_path;
+use crate::rules::recovery_key::RecoveryKey;
 use crate::rules::selection::{SnapshotSelector, leads_to, list_versions, select_companion};
 use crate::rules::snapshots::format_local_time;
 use crate::service::node_data::read_restore_notes;
+use crate::service::source::BackupSource;
 use crate::service::{BackupService, StoreLister};
 
 /// `helm uninstall` returns while the pods are still ending, and their claims are deleted after them.
@@ -40,128 +44,217 @@ pub struct NamespaceRestore<'a> {
     pub service: Arc<BackupService>,
     pub command: VolumeCommand<'a>,
     pub request: NamespaceRestoreRequest,
+    /// The request's key, as a result of [`RecoveryKey::parse_read_only`].
+    pub key: Option<RecoveryKey>,
     pub decode: StateDecoder,
     /// Returns the leader's present state in the format of a backup, so that the plan compares equal forms of objects.
     pub fetch_state: Box<dyn Fn() -> BoxFuture<'static, Result<Bytes>> + Send + Sync>,
 }
 
+struct RestorePlan<'a> {
+    state: &'a BackupSnapshot,
+    namespaces: Vec<NamespacePlan>,
+    images: Option<ImageRestore>,
+    /// `None` if the cluster already has the saved CA.
+    home_ca: Option<StoredHomeCa>,
+}
+
+/// The restore of one namespace while its marker exists.
+struct NamespaceWork<'a> {
+    plan: &'a NamespacePlan,
+    writer: NamespaceWriter<'a>,
+    marker: RestoreMarker,
+}
+
 impl NamespaceRestore<'_> {
+    fn source(&self) -> BackupSource<'_> {
+        BackupSource { service: &self.service, key: self.key.as_ref() }
+    }
+
     pub async fn describe_plan(&self, is_dry_run: bool) -> Result<NamespacePlanSummary> {
         let progress = self.command.progress;
         let snapshots = match is_dry_run {
-            true => self.service.list_without_interrupting(progress).await?,
-            false => self.service.list_for_restore(progress).await?,
+            true => self.source().list_without_interrupting(progress).await?,
+            false => self.source().list(progress).await?,
         };
-        let (state, plan) = self.create_plan(&snapshots).await?;
-        plan.volumes
-            .iter()
-            .for_each(|volume| report_companion(&snapshots, state, &volume.snapshot, progress));
-        Ok(NamespacePlanSummary {
-            backup_id: state.id.clone(),
-            backup_time: state.time,
-            has_changes: plan.has_changes(),
-            steps: plan.steps.into_iter().chain(plan.volumes.iter().map(describe_volume)).collect(),
-        })
+        let RestorePlan { state, namespaces, images, home_ca } = self.create_plan(&snapshots).await?;
+        let has_changes =
+            namespaces.iter().any(NamespacePlan::has_changes) || images.is_some() || home_ca.is_some();
+        let mut steps = Vec::new();
+        for plan in namespaces {
+            plan.volumes
+                .iter()
+                .for_each(|volume| report_companion(&snapshots, state, &volume.snapshot, progress));
+            for mut step in plan.steps.into_iter().chain(plan.volumes.iter().map(describe_volume)) {
+                if self.request.namespaces.len() != 1 {
+                    step.object = format!("{}: {}", plan.namespace, step.object);
+                }
+                steps.push(step);
+            }
+        }
+        let mut add_step = |action: &str, object: String, note: &str| {
+            steps.push(NamespacePlanStep { action: action.to_owned(), object, note: note.to_owned() })
+        };
+        if let Some(images) = images {
+            for repository in images.repositories {
+                add_step(
+                    "download",
+                    format!("the images of {}", repository.spec.repository),
+                    "present tags stay",
+                );
+            }
+            add_step("download", "the images of `kube-config load`".to_owned(), "those that this node lacks");
+        }
+        if let Some(ca) = home_ca {
+            add_step(
+                "replace",
+                "the home CA".to_owned(),
+                &format!("devices have to trust {}", ca.fingerprint),
+            );
+        }
+        Ok(NamespacePlanSummary { backup_id: state.id.clone(), backup_time: state.time, has_changes, steps })
     }
 
     pub async fn run(&self) -> Result<()> {
-        let (namespace, progress) = (&self.request.namespace, self.command.progress);
-        let snapshots = self.service.list_for_restore(progress).await?;
-        let (state, plan) = self.create_plan(&snapshots).await?;
-        let mut writer = NamespaceWriter::new(&self.command.client, &plan, progress);
-        let mut marker = self.begin(&writer, &plan, state, &snapshots).await?;
-        let command = format!("kube-config auto-backup restore --namespace {namespace} --at");
-        if let Some(id) = &marker.undo_backup_id {
-            progress.report(format!("To undo this restore within two days, type `{command} {id}`"));
-        }
-        if let Err(error) = self.restore_while_blocked(&mut writer, &plan, &mut marker).await {
-            if matches!(error.downcast_ref(), Some(NamespaceRestoreError::TakenOver)) {
+        let (client, progress) = (&self.command.client, self.command.progress);
+        let snapshots = self.source().list(progress).await?;
+        let plan = self.create_plan(&snapshots).await?;
+        let mut work = self.begin(&plan, &snapshots).await?;
+        let mut losses = Vec::new();
+        let restore = async {
+            // An application must not run with restored files while its database in another namespace is still empty.
+            for NamespaceWork { writer, marker, .. } in &work {
+                writer.update_marker(marker).await?;
+            }
+            if let Some(ca) = &plan.home_ca {
+                progress.report(ca.install(client).await?);
+            }
+            if let Some(images) = &plan.images {
+                losses.extend(
+                    images.run(self.source(), &self.command).await.err().map(|error| format!("{error:#}")),
+                );
+            }
+            for namespace in &mut work {
+                self.restore_while_blocked(namespace).await?;
+            }
+            for NamespaceWork { writer, marker, .. } in &work {
+                writer.remove_marker(marker).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = Box::pin(restore).await {
+            if work.is_empty() || matches!(error.downcast_ref(), Some(NamespaceRestoreError::TakenOver)) {
                 return Err(error);
             }
+            let names = Vec::from_iter(work.iter().map(|work| work.plan.namespace.as_str())).join(", ");
             bail!(
-                "{error:#}\nThe restore is unfinished, so no pod can start in {namespace}. Remove the cause. {}",
-                unfinished_restore_remedy(namespace, &state.id)
+                "{error:#}\nThe restore is unfinished, so no pod can start in {names}. Remove the cause, and repeat this \
+                 command. If you give up the restore, `kubectl delete quota {MARKER_NAME} -n NAMESPACE` starts the pods \
+                 with the data that they have now"
             );
         }
-        let errors = writer.finish().await;
-        let mut losses: Vec<String> = errors.iter().map(|error| format_error_chain(error)).collect();
-        if !losses.is_empty() {
-            let query = format!("kube-config auto-backup objects --at {} KIND/NAME", state.id);
-            losses.push(format!(
-                "`{query}` prints an object, which you can correct and pass to `kubectl apply`"
-            ));
+        let has_exceptions = plan.namespaces.iter().any(NamespacePlan::has_exceptions);
+        for namespace in work {
+            losses.extend(self.finish(namespace, plan.state).await);
         }
-        losses.extend(marker.lost_files.iter().map(|(claim, files)| format!("{namespace}/{claim}: {files}")));
-        ensure!(
-            losses.is_empty(),
-            "the pods of {namespace} can start, but not everything is back:\n{}",
-            losses.join("\n")
-        );
-        let time = format_local_time(state.time);
-        let exception = if plan.has_exceptions() { ", except for what the plan keeps or skips" } else { "" };
+        ensure!(losses.is_empty(), "the pods can start, but not everything is back:\n{}", losses.join("\n"));
+        let exception = if has_exceptions { ", except for what the plan keeps or skips" } else { "" };
         progress.report(format!(
-            "The namespace {namespace} has returned to {time}{exception}. Its pods start within a minute"
+            "Restored from the backup of {}{exception}. The pods start within a minute",
+            format_local_time(plan.state.time)
         ));
         Ok(())
     }
 
-    /// Unless the user has given an ID, this goes back to the last backup that has the namespace.
-    async fn read_namespace<'a>(
+    /// Returns what did not come back.
+    async fn finish(&self, work: NamespaceWork<'_>, state: &BackupSnapshot) -> Vec<String> {
+        let NamespaceWork { plan: NamespacePlan { namespace, .. }, writer, marker } = work;
+        let mut losses: Vec<String> =
+            writer.finish().await.iter().map(|error| format_error_chain(error)).collect();
+        if !losses.is_empty() {
+            let query =
+                format!("kube-config auto-backup objects{} --at {}", self.source().key_option(), state.id);
+            losses.push(format!(
+                "`{query} -n {namespace} KIND/NAME` prints an object, which you can correct and pass to `kubectl apply`"
+            ));
+        }
+        losses.extend(marker.lost_files.iter().map(|(claim, files)| format!("{namespace}/{claim}: {files}")));
+        losses
+    }
+
+    /// Unless the user has given an ID, this goes back to the last backup that has the named namespaces.
+    async fn read_saved_objects<'a>(
         &self,
         snapshots: &'a [BackupSnapshot],
-    ) -> Result<(&'a BackupSnapshot, SavedNamespace)> {
-        let (name, at, progress) =
-            (&self.request.namespace, self.request.at.as_deref(), self.command.progress);
-        let selected = select_backup(snapshots, at, None, progress)?;
-        let is_exact = matches!(SnapshotSelector::parse(at)?, SnapshotSelector::Id(_));
+    ) -> Result<(&'a BackupSnapshot, ClusterObjects, Vec<SavedNamespace>)> {
+        let (request, progress) = (&self.request, self.command.progress);
+        let selected = select_backup(snapshots, request.at.as_deref(), None, progress)?;
+        let is_exact = matches!(SnapshotSelector::parse(request.at.as_deref())?, SnapshotSelector::Id(_));
         let mut states = list_versions(snapshots, None);
         states.retain(|state| state.id == selected.id || (!is_exact && leads_to(state, selected)));
-        let mut names = BTreeSet::new();
-        for state in states.into_iter().rev() {
+        let mut known_names = BTreeSet::new();
+        'backups: for state in states.into_iter().rev() {
             let backup = format!("backup {} of {}", state.id, format_local_time(state.time));
-            let read =
-                async { decode_objects(self.decode, self.service.download_state(state).await?.into()).await };
+            let read = async {
+                decode_objects(self.decode, self.source().download_state(state).await?.into()).await
+            };
             let objects = read
                 .await
                 .with_context(|| format!("cannot read the {backup} (--at selects another backup)"))?;
-            let marker =
-                RestoreMarker::find(&objects, name).filter(|marker| marker.disqualifies_backup(state.time));
-            if !is_exact && marker.is_some() {
-                progress
-                    .report(format!("Leaving out the {backup}, which was made during a restore of {name}"));
-                continue;
+            let names = BTreeSet::from_iter(match request.fills_claims && request.namespaces.is_empty() {
+                true => objects.list_namespaces(),
+                false => request.namespaces.clone(),
+            });
+            for name in &names {
+                let marker = RestoreMarker::find(&objects, name)
+                    .filter(|marker| marker.disqualifies_backup(state.time));
+                if !is_exact && marker.is_some() {
+                    progress.report(format!(
+                        "Leaving out the {backup}, which was made during a restore of {name}"
+                    ));
+                    continue 'backups;
+                }
+                if marker.is_some_and(|marker| marker.blocks_pods) {
+                    progress.report(format!("warning: {name} was only partly restored in the {backup}"));
+                }
             }
-            if marker.is_some_and(|marker| marker.blocks_pods) {
-                progress.report(format!("warning: {name} was only partly restored in the {backup}"));
-            }
-            names.extend(objects.list_namespaces().into_iter().filter(|other| other != name));
-            let own_name = name.clone();
-            match sys::run_blocking(move || SavedNamespace::extract(&objects, &own_name)).await {
-                Some(saved) => return Ok((state, saved)),
-                None => progress.report(format!("The {backup} lacks the namespace {name}")),
+            known_names.extend(objects.list_namespaces());
+            let extract = move || {
+                let saved =
+                    Vec::from_iter(names.iter().filter_map(|name| SavedNamespace::extract(&objects, name)));
+                (objects, saved)
+            };
+            let (objects, saved) = sys::run_blocking(extract).await;
+            match request.namespaces.iter().find(|name| saved.iter().all(|saved| saved.name != **name)) {
+                Some(name) => progress.report(format!("The {backup} lacks the namespace {name}")),
+                None => return Ok((state, objects, saved)),
             }
         }
         bail!(
-            "no selected backup has the namespace {name}. There are these namespaces: {}",
-            Vec::from_iter(names).join(", ")
+            "no selected backup can restore all of these namespaces. The backups have: {}",
+            Vec::from_iter(known_names).join(", ")
         )
     }
 
-    async fn create_plan<'a>(
-        &self,
-        snapshots: &'a [BackupSnapshot],
-    ) -> Result<(&'a BackupSnapshot, NamespacePlan)> {
-        let (state, saved) = self.read_namespace(snapshots).await?;
+    async fn create_plan<'a>(&self, snapshots: &'a [BackupSnapshot]) -> Result<RestorePlan<'a>> {
+        let (state, objects, saved) = self.read_saved_objects(snapshots).await?;
+        let request = &self.request;
+        let find_ca =
+            || StoredHomeCa::find(&objects).context("the backup has no usable home CA: leave out --home-ca");
+        let home_ca = request.restores_home_ca.then(find_ca).transpose()?;
         let find_snapshot =
             |volume: &str| select_companion(snapshots, state, |snapshot| snapshot.volume == volume).cloned();
         let sources = RestorableVolumes {
             find_snapshot: &find_snapshot,
-            allows_empty_volumes: self.request.allows_empty_volumes,
+            allows_empty_volumes: request.allows_empty_volumes,
         };
+        let plan_namespace =
+            if request.fills_claims { NamespacePlan::fill_claims } else { NamespacePlan::new };
         let (started_at, mut is_reported) = (Instant::now(), false);
         loop {
             let archive = (self.fetch_state)().await.context("cannot read the cluster's present state")?;
-            match NamespacePlan::new(&saved, &decode_objects(self.decode, archive).await?, &sources) {
+            let present = decode_objects(self.decode, archive).await?;
+            match saved.iter().map(|saved| plan_namespace(saved, &present, &sources)).collect() {
                 Err(NamespaceRestoreError::BeingDeleted(object))
                     if started_at.elapsed() < DELETION_TIMEOUT =>
                 {
@@ -169,45 +262,83 @@ impl NamespaceRestore<'_> {
                         self.command.progress.report(format!("Waiting for the deletion of {object}"));
                     }
                 }
-                result => return Ok((state, result?)),
+                result => {
+                    let present_ca = StoredHomeCa::find(&present).map(|ca| ca.fingerprint);
+                    return Ok(RestorePlan {
+                        state,
+                        namespaces: result?,
+                        images: request
+                            .restores_images
+                            .then(|| ImageRestore::plan(snapshots, state, &objects, &present)),
+                        home_ca: home_ca.filter(|ca| present_ca.as_ref() != Some(&ca.fingerprint)),
+                    });
+                }
             }
+            drop(present);
             tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
     }
 
-    /// The marker is written before the backup for undoing, so that a repeated command does not select that backup.
-    async fn begin(
-        &self,
-        writer: &NamespaceWriter<'_>,
-        plan: &NamespacePlan,
-        state: &BackupSnapshot,
+    /// The markers are written before the backup for undoing, so that a repeated command does not select that backup.
+    async fn begin<'a>(
+        &'a self,
+        RestorePlan { state, namespaces, .. }: &'a RestorePlan<'_>,
         snapshots: &[BackupSnapshot],
-    ) -> Result<RestoreMarker> {
-        let earlier = plan.marker.clone().filter(|marker| marker.blocks_pods).unwrap_or_default();
-        let is_undoable = match &earlier.undo_backup_id {
-            Some(id) => snapshots.iter().any(|snapshot| snapshot.id == *id),
-            None => earlier.backup_id == state.id,
+    ) -> Result<Vec<NamespaceWork<'a>>> {
+        let (request, progress) = (&self.request, self.command.progress);
+        let own_snapshots = match self.key.is_some() && !request.skips_undo_backup {
+            true => &self.service.list_for_restore(progress).await?,
+            false => snapshots,
         };
-        let mut marker = RestoreMarker { command_id: rand::random(), started_at: unix_now(), ..earlier };
-        writer.begin(&marker).await?;
-        marker.undo_backup_id = marker.undo_backup_id.filter(|_| is_undoable);
-        if plan.is_destructive() && !is_undoable && !self.request.skips_undo_backup {
-            let result = self.save_undo_backup(plan, snapshots).await;
-            if result.is_err() && !marker.blocks_pods {
-                writer.remove_marker(&marker).await?;
+        let (mut work, mut unsaved) = (Vec::new(), Vec::new());
+        for plan in namespaces.iter().filter(|plan| plan.has_changes()) {
+            let earlier = plan.marker.clone().filter(|marker| marker.blocks_pods).unwrap_or_default();
+            let is_undoable = match &earlier.undo_backup_id {
+                Some(id) => own_snapshots.iter().any(|snapshot| snapshot.id == *id),
+                None => earlier.backup_id == state.id,
+            };
+            let mut marker = RestoreMarker { command_id: rand::random(), started_at: unix_now(), ..earlier };
+            let writer = NamespaceWriter::new(&self.command.client, plan, progress);
+            writer.begin(&marker).await?;
+            marker.undo_backup_id = marker.undo_backup_id.filter(|_| is_undoable);
+            unsaved.extend(
+                (plan.is_destructive() && !is_undoable && !request.skips_undo_backup).then_some(plan),
+            );
+            work.push(NamespaceWork { plan, writer, marker });
+        }
+        let undo_id = if unsaved.is_empty() {
+            Ok(None)
+        } else {
+            self.save_undo_backup(&unsaved, own_snapshots).await.map(Some)
+        };
+        for NamespaceWork { writer, marker, .. } in
+            work.iter().filter(|work| undo_id.is_err() && !work.marker.blocks_pods)
+        {
+            writer.remove_marker(marker).await?;
+        }
+        let undo_id = undo_id?;
+        for NamespaceWork { plan, marker, .. } in &mut work {
+            if unsaved.iter().any(|other| other.namespace == plan.namespace) {
+                marker.undo_backup_id.clone_from(&undo_id);
             }
-            marker.undo_backup_id = Some(result?);
+            if let Some(id) = &marker.undo_backup_id {
+                let command =
+                    format!("kube-config auto-backup restore --namespace {} --at {id}", plan.namespace);
+                progress.report(format!("To undo this restore within two days, type `{command}`"));
+            }
+            // An interruption can leave a claim with either snapshot.
+            for volume in &plan.volumes {
+                marker.restored_claims.remove(&volume.claim);
+                marker.lost_files.remove(&volume.claim);
+            }
+            (marker.blocks_pods, marker.backup_id) = (true, state.id.clone());
+            (marker.uses_key, marker.fills_claims) = (self.key.is_some(), request.fills_claims);
         }
-        // An interruption can leave a claim with either snapshot.
-        for volume in &plan.volumes {
-            marker.restored_claims.remove(&volume.claim);
-            marker.lost_files.remove(&volume.claim);
-        }
-        Ok(RestoreMarker { blocks_pods: true, backup_id: state.id.clone(), ..marker })
+        Ok(work)
     }
 
     /// Returns the ID of the new backup. That backup may lack the claims that the restore does not replace.
-    async fn save_undo_backup(&self, plan: &NamespacePlan, earlier: &[BackupSnapshot]) -> Result<String> {
+    async fn save_undo_backup(&self, plans: &[&NamespacePlan], earlier: &[BackupSnapshot]) -> Result<String> {
         let (progress, silent) = (self.command.progress, ProgressReporter::silent());
         progress.report("Making a backup first, so that you can undo the restore");
         let result = tokio::select! {
@@ -219,7 +350,7 @@ impl NamespaceRestore<'_> {
             new.relation != HistoryRelation::Other && earlier.iter().all(|old| old.id != new.id)
         });
         let has_volumes = |state: &BackupSnapshot| {
-            plan.volumes.iter().filter(|volume| volume.replaces_data).all(|volume| {
+            plans.iter().flat_map(|plan| &plan.volumes).filter(|volume| volume.replaces_data).all(|volume| {
                 select_companion(&snapshots, state, |snapshot| snapshot.claim == volume.snapshot.claim)
                     .is_some()
             })
@@ -233,17 +364,14 @@ impl NamespaceRestore<'_> {
 
     async fn restore_while_blocked(
         &self,
-        writer: &mut NamespaceWriter<'_>,
-        plan: &NamespacePlan,
-        marker: &mut RestoreMarker,
+        NamespaceWork { plan, writer, marker }: &mut NamespaceWork<'_>,
     ) -> Result<()> {
-        writer.update_marker(marker).await?;
         for volume in &plan.host_volumes {
-            self.await_host_data(volume).await?;
+            self.await_host_data(&plan.namespace, volume).await?;
         }
         writer.create_claims().await?;
         for volume in &plan.volumes {
-            if let Err(error) = self.restore_volume(volume).await {
+            if let Err(error) = self.restore_volume(&plan.namespace, volume).await {
                 let lost = error
                     .downcast::<LostFiles>()
                     .with_context(|| format!("cannot restore {}", volume.snapshot.claim))?;
@@ -252,17 +380,19 @@ impl NamespaceRestore<'_> {
             marker.restored_claims.insert(volume.claim.clone(), volume.snapshot.id.clone());
             writer.update_marker(marker).await?;
         }
-        self.command.progress.report("Stopping the pods, and restoring the objects");
+        self.command
+            .progress
+            .report(format!("Stopping the pods of {}, and restoring its objects", plan.namespace));
         writer.write_objects().await?;
         for volume in &plan.host_volumes {
             self.restore_host_volume(volume, marker).await?;
             writer.update_marker(marker).await?;
         }
-        Ok(writer.remove_marker(marker).await?)
+        Ok(writer.record_restored_claims(marker).await?)
     }
 
     /// Lets the pods of a hand-made volume wait while its directory is empty, on any node.
-    async fn await_host_data(&self, planned: &PlannedHostVolume) -> Result<()> {
+    async fn await_host_data(&self, namespace: &str, planned: &PlannedHostVolume) -> Result<()> {
         let (volume, client) = (convert_json(&planned.volume)?, &self.command.client);
         let awaited = read_restore_notes(client).await?.awaited;
         let Some(path) = hand_made_path(&volume).filter(|path| awaited.iter().all(|data| data.path != *path))
@@ -273,7 +403,7 @@ impl NamespaceRestore<'_> {
             path: path.to_owned(),
             nodes: [list_allowed_nodes(&volume).pop().unwrap_or_else(|| self.command.own_name.clone())]
                 .into(),
-            users: [format!("{}/{}", self.request.namespace, planned.claim)].into(),
+            users: [format!("{namespace}/{}", planned.claim)].into(),
             is_on_separate_disk: false,
         };
         record_awaited_data(&self.command, &data).await
@@ -287,11 +417,16 @@ impl NamespaceRestore<'_> {
     ) -> Result<()> {
         let PlannedHostVolume { claim, volume, snapshot: Some(snapshot) } = planned else { return Ok(()) };
         let volume = convert_json(volume)?;
-        let result = Box::pin(self.service.restore_hand_made_volume(&self.command, &volume, snapshot)).await;
+        let result = Box::pin(self.source().restore_hand_made_volume(&self.command, &volume, snapshot)).await;
         if result.as_ref().err().is_none_or(|error| error.is::<LostFiles>()) {
             marker.restored_claims.insert(claim.clone(), snapshot.id.clone());
         }
-        let command = format!("kube-config volume restore {} --at {}", snapshot.claim, snapshot.id);
+        let command = format!(
+            "kube-config volume restore {}{} --at {}",
+            snapshot.claim,
+            self.source().key_option(),
+            snapshot.id
+        );
         match result {
             Ok(()) => marker.lost_files.remove(claim),
             Err(error) if error.is::<LostFiles>() => {
@@ -305,9 +440,8 @@ impl NamespaceRestore<'_> {
         Ok(())
     }
 
-    async fn restore_volume(&self, volume: &PlannedVolume) -> Result<()> {
-        let to_claim =
-            |name: &String| ClaimName { namespace: self.request.namespace.clone(), name: name.clone() };
+    async fn restore_volume(&self, namespace: &str, volume: &PlannedVolume) -> Result<()> {
+        let to_claim = |name: &String| ClaimName { namespace: namespace.to_owned(), name: name.clone() };
         let (command, claim) = (&self.command, to_claim(&volume.claim));
         if !volume.replaces_data {
             let claims: Vec<_> =
@@ -320,12 +454,19 @@ impl NamespaceRestore<'_> {
         }
         let request =
             VolumeRestoreRequest::Restore { claim, at: Some(volume.snapshot.id.clone()), node: None };
-        Box::pin(self.service.restore_volume(command, &request)).await
+        Box::pin(self.source().restore_volume(command, &request)).await
     }
 }
 
-fn unfinished_restore_remedy(namespace: &str, backup_id: &str) -> Remedy {
-    let restore = RemedyCommand::new("kube-config auto-backup restore --namespace").arg(namespace);
+fn unfinished_restore_remedy(namespace: &str, marker: &RestoreMarker) -> Remedy {
+    // Users of the namespace can change the marker, and the text is shown without a sign-in.
+    let backup_id: String = marker.backup_id.chars().filter(char::is_ascii_hexdigit).take(8).collect();
+    let restore = RemedyCommand::new(match (marker.uses_key, marker.fills_claims) {
+        (_, true) => "kube-config auto-backup restore --key FILE --claims --namespace",
+        (true, false) => "kube-config auto-backup restore --key FILE --namespace",
+        (false, false) => "kube-config auto-backup restore --namespace",
+    })
+    .arg(namespace);
     Remedy::new().run("If the restore no longer runs, continue it", restore.arg("--at").arg(backup_id)).run(
         "If you give up the restore, start the pods with the data that they have now",
         RemedyCommand::kubectl(namespace, "delete quota").arg(MARKER_NAME),
@@ -337,13 +478,11 @@ pub(crate) fn list_unfinished_restores(list_store: StoreLister) -> Vec<ObjectFau
     let records = list_store("/registry/core/resourcequotas/").into_iter();
     let quotas = ClusterObjects::new(records.map(|record| (record.key.to_string(), record.value)).collect());
     let describe = |(namespace, marker): (String, RestoreMarker)| {
-        // Users of the namespace can change the marker, and the text is shown without a sign-in.
-        let id: String = marker.backup_id.chars().filter(char::is_ascii_hexdigit).take(8).collect();
         ObjectFault::new(ProblemKind::RestoreUnfinished, "Namespace", "", &namespace)
             .with_explanation(
                 "No pod can start, because a restore of the namespace is running or was interrupted.",
             )
-            .with_remedy(unfinished_restore_remedy(&namespace, &id))
+            .with_remedy(unfinished_restore_remedy(&namespace, &marker))
     };
     RestoreMarker::list_blocking(&quotas).into_iter().map(describe).collect()
 }

@@ -15,6 +15,7 @@ use serde_json::json;
 use sys::{FileReplacement, ignore_missing};
 use volume_commands::VolumeCommand;
 
+use super::images::{describe_image, list_incomplete_manifests};
 use super::report::RestoreReport;
 use crate::node_data::files::{DIRECTORY_ID_FILE, install_file, install_files, list_differing_files};
 use crate::node_data::host_paths::name_workload;
@@ -166,8 +167,8 @@ impl NodeRestore<'_> {
         }
         self.command.progress.report(format!("Downloading the files and images of {node}"));
         let needs_registry = !self.list_incomplete_images().await?.is_empty();
-        let inputs = (snapshot.clone(), sources.clone());
-        let download = self.service.run_download(move |restic| {
+        let (source, inputs) = (self.service.own_source(), (snapshot.clone(), sources.clone()));
+        let download = source.run_download(move |restic| {
             let (snapshot, sources) = &inputs;
             Ok((
                 restic.download_node_files(snapshot, sources)?,
@@ -176,11 +177,9 @@ impl NodeRestore<'_> {
         });
         let (lost, images) = download.await?;
         if !lost.is_empty() || images.as_ref().is_ok_and(|images| images.has_damage) {
-            self.service.report_damage().await?;
-            self.report.add_failure(
-                format!("A damaged part of the backup of {node}"),
-                "`kube-config auto-backup check` repairs the repository",
-            );
+            source.report_damage().await?;
+            self.report
+                .add_failure(format!("A damaged part of the backup of {node}"), source.repair_advice());
         }
         self.report.has_restored = true;
         let repaired_losses = snapshot.losses.as_ref().map(|losses| format!("the backup has lost {losses}"));
@@ -262,27 +261,14 @@ impl NodeRestore<'_> {
         };
         let blobs = self.service.sources.blobs_dir();
         let list = move || {
-            let mut names = BTreeSet::new();
-            for ImageRepository { spec, .. } in &repositories {
-                for (digest, manifest) in &spec.manifests {
-                    let parts = manifest
-                        .manifests
-                        .iter()
-                        .filter_map(|digest| spec.manifests.get(digest))
-                        .chain([manifest]);
-                    let mut digests =
-                        parts.flat_map(|part| &part.blobs).chain(&manifest.manifests).chain([digest]);
-                    if digests.any(|digest| !blobs.join(digest.trim_start_matches("sha256:")).exists()) {
-                        let tag = spec.tags.iter().find(|(_, tagged)| *tagged == digest);
-                        names.insert(
-                            tag.map_or(format!("{} (without a tag)", spec.repository), |(tag, _)| {
-                                format!("{}:{tag}", spec.repository)
-                            }),
-                        );
-                    }
-                }
-            }
-            names
+            let specs = repositories.iter().map(|repository| &repository.spec);
+            specs
+                .flat_map(|spec| {
+                    list_incomplete_manifests(spec, &blobs)
+                        .into_iter()
+                        .map(|digest| describe_image(spec, &digest))
+                })
+                .collect()
         };
         Ok(sys::run_blocking(list).await)
     }

@@ -1,6 +1,6 @@
 //! Reads the objects in a backup of the cluster's state, and prints them for `kube-config auto-backup objects`.
 
-use agent_socket::{AutoBackupRequest, BackupObjectQuery, BackupSnapshot, ProgressReporter};
+use agent_socket::{BackupObjectQuery, BackupSnapshot, ProgressReporter};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use namespace_restore::ClusterObjects;
@@ -32,23 +32,14 @@ pub async fn format_backup_objects(
         anyhow::Ok(state.clone())
     };
     let archive = if let Some(key) = &query.key {
-        let key = RecoveryKey::parse(key)?;
+        let key = RecoveryKey::parse_read_only(key)?;
         host.read_state(&key, &select(host.list_snapshots(&key, progress).await?)?).await?
     } else {
         let service = service.context("this node is in no cluster: pass the recovery key with --key FILE")?;
-        service.download_state(&select(service.list_without_interrupting(progress).await?)?).await?
+        let source = service.own_source();
+        source.download_state(&select(source.list_without_interrupting(progress).await?)?).await?
     };
     let objects = decode_objects(decode, archive.into()).await?;
     sys::run_blocking(move || Ok(objects.format_yaml(query.namespace.as_deref(), query.object.as_deref())?))
         .await
-}
-
-impl BackupService {
-    pub(super) async fn list_without_interrupting(
-        &self,
-        progress: &ProgressReporter,
-    ) -> Result<Vec<BackupSnapshot>> {
-        let response = self.run_command(AutoBackupRequest::List, progress).await?;
-        response.into_snapshots().context("the response of the leader lacks the backups: try again")
-    }
 }

@@ -11,12 +11,24 @@ use super::choices::select_backup;
 use super::host_volumes::find_hand_made_volume;
 use crate::repository::lost_files::LostFiles;
 use crate::rules::download::{DownloadRequest, RestoreScope, normalize_path};
+use crate::rules::recovery_key::RecoveryKey;
 use crate::rules::snapshots::format_local_time;
 use crate::service::BackupService;
+use crate::service::source::BackupSource;
 
 impl BackupService {
-    /// The error is a [`LostFiles`] if all other files have been restored.
     pub async fn restore_volume(
+        &self,
+        command: &VolumeCommand<'_>,
+        request: &VolumeRestoreRequest,
+    ) -> Result<()> {
+        self.own_source().restore_volume(command, request).await
+    }
+}
+
+impl BackupSource<'_> {
+    /// The error is a [`LostFiles`] if all other files have been restored.
+    pub(super) async fn restore_volume(
         &self,
         command: &VolumeCommand<'_>,
         request: &VolumeRestoreRequest,
@@ -33,11 +45,16 @@ impl BackupService {
                     normalize_path(path).context("--path needs a file or a directory within the volume")?;
                 (claim, at, None, RestoreScope::Path(path))
             }
+            VolumeRestoreRequest::WithKey { key, request } => {
+                let key = RecoveryKey::parse_read_only(key)?;
+                let source = BackupSource { service: self.service, key: Some(&key) };
+                return Box::pin(source.restore_volume(command, request)).await;
+            }
         };
         if let Some(node) = node {
             command.find_ready_node(node).await?;
         }
-        let snapshots = self.list_for_restore(command.progress).await?;
+        let snapshots = self.list(command.progress).await?;
         let snapshot = select_backup(&snapshots, at.as_deref(), Some(&claim.to_string()), command.progress)?;
         if let Some(volume) = find_hand_made_volume(command, claim).await? {
             ensure!(
@@ -54,8 +71,9 @@ impl BackupService {
             return Ok(());
         }
         command.progress.report(format!(
-            "Another backup may have a damaged file: `kube-config volume restore {claim} --at DAY --path FILE`. \
-             `kube-config auto-backup check` repairs the repository"
+            "Another backup may have a damaged file: `kube-config volume restore {claim}{} --at DAY --path FILE`. {}",
+            self.key_option(),
+            self.repair_advice()
         ));
         Err(anyhow::Error::new(LostFiles(lost)).context(format!("only the intact files of {claim} are back")))
     }

@@ -22,6 +22,8 @@ pub const S3_VARIABLES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY
 pub const SSH_KEY_VARIABLE: &str = "BRAMBLE_SSH_KEY";
 /// A line of `known_hosts` in base64.
 pub(crate) const SSH_HOST_VARIABLE: &str = "BRAMBLE_SSH_HOST_KEY";
+/// Only the agent sets this variable, and never in a key that it stores or prints.
+const READ_ONLY_VARIABLE: &str = "BRAMBLE_READ_ONLY";
 const OTHER_VARIABLES: [&str; 6] =
     [REPOSITORY_VARIABLE, PASSWORD_VARIABLE, DISK_VARIABLE, SSH_KEY_VARIABLE, SSH_HOST_VARIABLE, CA_VARIABLE];
 
@@ -97,6 +99,17 @@ impl RecoveryKey {
         let key = Self::parse_target(text)?;
         key.require(PASSWORD_VARIABLE)?;
         Ok(key)
+    }
+
+    /// For a repository that can belong to another cluster, and is therefore not even repaired.
+    pub fn parse_read_only(text: &str) -> Result<Self, RecoveryKeyError> {
+        let mut key = Self::parse(text)?;
+        key.set(READ_ONLY_VARIABLE, "true");
+        Ok(key)
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.get(READ_ONLY_VARIABLE).is_some()
     }
 
     /// Takes the entries of a Secret. The SSH server of an unchanged target has to keep the key that `present` knows.

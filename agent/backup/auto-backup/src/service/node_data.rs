@@ -92,22 +92,6 @@ impl BackupService {
         self.ask_leader(LeaderRequest::TargetForRestore, &ProgressReporter::silent()).await
     }
 
-    /// Runs restic on this node.
-    pub(crate) async fn run_download<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&ResticSession) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let result = self.run_restic(&self.request_target().await?, work).await;
-        if result.as_ref().is_err_and(|error| error.cause() == FailureCause::Damaged) {
-            self.report_damage().await?;
-        }
-        result
-    }
-
-    pub(crate) async fn report_damage(&self) -> Result<()> {
-        self.ask_leader(LeaderRequest::NoteDamage, &ProgressReporter::silent()).await
-    }
-
     pub(super) fn read_inventory(&self) -> NodeInventory {
         let stored = self.cluster.read_store(INVENTORY_STORE_KEY);
         stored.and_then(|stored| serde_json::from_slice(&stored).ok()).unwrap_or_default()

@@ -21,6 +21,18 @@ pub struct RestorableVolumes<'a> {
     pub allows_empty_volumes: bool,
 }
 
+impl RestorableVolumes<'_> {
+    pub(super) fn find_current_snapshot(
+        &self,
+        claim: &StateObject,
+        volume: &StateObject,
+    ) -> Option<BackupSnapshot> {
+        let is_left_out =
+            has_opted_out(claim) || (parse_local_volume(volume).is_none() && has_opted_out(volume));
+        (self.find_snapshot)(&volume.key.name).filter(|_| !is_left_out)
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct PlannedVolume {
     pub claim: String,
@@ -44,8 +56,13 @@ pub struct PlannedHostVolume {
     pub snapshot: Option<BackupSnapshot>,
 }
 
-fn parse_local_volume(volume: &StateObject) -> Option<LocalVolume> {
+pub(super) fn parse_local_volume(volume: &StateObject) -> Option<LocalVolume> {
     LocalVolume::parse(&convert_json(&volume.value).ok()?)
+}
+
+pub(super) fn is_hand_made(volume: &StateObject) -> bool {
+    let has_path = ["local", "hostPath"].iter().any(|source| volume.value["spec"][source].is_object());
+    has_path && parse_local_volume(volume).is_none()
 }
 
 /// The last snapshot before an opt-out is never deleted, and can be months old.
@@ -58,7 +75,7 @@ fn is_retained(volume: &StateObject) -> bool {
 }
 
 /// Whether a claim has a local volume, or will get one.
-fn is_local_claim(claim: &StateObject, state: &ClusterObjects) -> bool {
+pub(super) fn is_local_claim(claim: &StateObject, state: &ClusterObjects) -> bool {
     match claim.text("/spec/volumeName") {
         "" => (state.find(STORAGE_CLASSES, "", claim.text("/spec/storageClassName")))
             .is_none_or(|class| is_local_provisioner(class.text("/provisioner"))),
@@ -92,14 +109,13 @@ impl NamespacePlan {
             remove_fields(&mut manifest, "/spec", &["volumeName", "dataSource", "dataSourceRef"]);
             let mut note = String::new();
             let local = parse_local_volume(volume);
-            let is_left_out = has_opted_out(claim) || (local.is_none() && has_opted_out(volume));
-            let snapshot = (sources.find_snapshot)(&volume.key.name).filter(|_| !is_left_out);
+            let snapshot = sources.find_current_snapshot(claim, volume);
             let present_volume = present.as_ref().map_or("", |claim| claim.text("/spec/volumeName"));
             if let Some((local, snapshot)) = local.zip(snapshot.clone()) {
                 if present.as_ref().is_some_and(|claim| !is_local_claim(claim, state)) {
                     return Err(NamespaceRestoreError::UnsuitableClaim(full_name));
                 }
-                self.add_volume(claim, snapshot, local, saved, state);
+                self.add_volume(claim, snapshot, Some(local.placement.node), saved, state);
             } else if present_volume == volume.key.name && snapshot.is_some() {
                 self.add_hand_made_volume(claim, volume, snapshot, state);
             } else if !present_volume.is_empty() {
@@ -125,11 +141,11 @@ impl NamespacePlan {
         }
     }
 
-    fn add_volume(
+    pub(super) fn add_volume(
         &mut self,
         claim: &StateObject,
         snapshot: BackupSnapshot,
-        volume: LocalVolume,
+        former_node: Option<String>,
         saved: &SavedNamespace,
         state: &ClusterObjects,
     ) {
@@ -147,7 +163,7 @@ impl NamespacePlan {
         let replaces_reserved_data = !replaces_data && find_reserved_volume(claim, state).is_some();
         let is_placed =
             replaces_data || replaces_reserved_data || related_claims.iter().any(has_local_volume);
-        let former_node = (!is_placed).then_some(volume.placement.node);
+        let former_node = former_node.filter(|_| !is_placed);
         self.volumes.push(PlannedVolume {
             claim: name.clone(),
             snapshot,
@@ -158,7 +174,7 @@ impl NamespacePlan {
         });
     }
 
-    fn add_hand_made_volume(
+    pub(super) fn add_hand_made_volume(
         &mut self,
         claim: &StateObject,
         saved: &StateObject,
@@ -166,8 +182,7 @@ impl NamespacePlan {
         state: &ClusterObjects,
     ) {
         let volume = state.get(&saved.key).unwrap_or_else(|| saved.clone());
-        let has_path = ["local", "hostPath"].iter().any(|source| volume.value["spec"][source].is_object());
-        if !has_path || parse_local_volume(&volume).is_some() {
+        if !is_hand_made(&volume) {
             return;
         }
         match &snapshot {

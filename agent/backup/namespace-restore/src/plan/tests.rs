@@ -358,3 +358,84 @@ fn hand_made_volume_is_guarded_unless_it_may_start_empty() {
         assert_eq!(try_plan(&saved, &[], allows_empty_volumes).unwrap().host_volumes.len(), expected_count);
     }
 }
+
+fn list_filling_steps(saved: &[StateObject], present: &[StateObject]) -> (NamespacePlan, Vec<String>) {
+    let find_snapshot = |volume: &str| {
+        volume.starts_with("pvc-saved").then(|| BackupSnapshot { id: "1a".into(), ..Default::default() })
+    };
+    let sources = RestorableVolumes { find_snapshot: &find_snapshot, allows_empty_volumes: false };
+    let saved = SavedNamespace::extract(&state(saved), "wiki").unwrap();
+    let plan = NamespacePlan::fill_claims(&saved, &state(present), &sources).unwrap();
+    let steps = plan.steps.iter().map(|step| format!("{} {}", step.action, step.object));
+    let steps = steps.chain(plan.volumes.iter().map(|volume| format!("fill {}", volume.claim))).collect();
+    (plan, steps)
+}
+
+#[test]
+fn filling_restores_generated_passwords_and_leaves_the_objects_of_git() {
+    let secret = |name: &str, mut value: Value, password: &str| {
+        value["data"]["password"] = json!(password);
+        object(&format!("core/Secret/wiki/{name}"), value)
+    };
+    let secrets = |password| {
+        vec![
+            secret(
+                "declared",
+                json!({"metadata": {"annotations": {MANIFEST_ANNOTATION: "a.yaml"}}}),
+                password,
+            ),
+            secret("release", json!({"type": "helm.sh/release.v1"}), password),
+            secret("site", json!({"type": "kubernetes.io/tls"}), password),
+        ]
+    };
+    let (mut saved, mut present) = (secrets("old"), secrets("new"));
+    saved.extend([claim("saved"), local_volume("saved"), plain("apps/Deployment/wiki/dropped")]);
+    saved.extend([secret("generated", json!({}), "old"), secret("typed", json!({}), "old")]);
+    present.extend([plain("core/PersistentVolumeClaim/wiki/saved"), plain("core/ConfigMap/wiki/newer")]);
+    present.push(secret("generated", json!({"data": {"added": "new"}}), "new"));
+    let (plan, steps) = list_filling_steps(&saved, &present);
+    assert_eq!(
+        steps,
+        ["change secret/generated", "create secret/typed", "keep secret/declared", "fill saved"]
+    );
+    assert_eq!(find_manifest(&plan, "generated")["data"], json!({"password": "old", "added": "new"}));
+}
+
+#[test]
+fn filling_creates_only_the_claims_of_replicas() {
+    let names = ["saved-db-1", "saved-db-2", "saved-dropped", "unsaved"];
+    let spec = json!({"replicas": 2, "volumeClaimTemplates": [{"metadata": {"name": "saved"}}]});
+    let present = [object("apps/StatefulSet/wiki/db", json!({"spec": spec}))];
+    let (_, steps) = list_filling_steps(&[names.map(claim), names.map(local_volume)].concat(), &present);
+    let steps = Vec::from_iter(steps.iter().map(|step| step.replace("persistentvolumeclaim/", "")));
+    assert_eq!(
+        steps,
+        ["create saved-db-1", "skip saved-db-2", "skip saved-dropped", "skip unsaved", "fill saved-db-1"]
+    );
+}
+
+#[test]
+fn repeated_filling_changes_only_a_namespace_that_is_unfinished() {
+    let saved = [
+        claim("saved"),
+        local_volume("saved"),
+        plain("core/Secret/wiki/typed"),
+        plain("core/Pod/wiki/shell"),
+    ];
+    let mut filled = claim("saved");
+    filled.value["metadata"]["annotations"] = json!({crate::object::RESTORED_ANNOTATION: "1a"});
+    assert!(!list_filling_steps(&saved, &[filled, local_volume("saved")]).0.has_changes());
+
+    let restored_claims = [("saved".into(), "1a".into())].into();
+    let marker =
+        RestoreMarker { blocks_pods: true, fills_claims: true, restored_claims, ..Default::default() };
+    let (_, steps) =
+        list_filling_steps(&saved, &[claim("saved"), local_volume("saved"), marker.to_quota("wiki")]);
+    assert_eq!(steps, ["create secret/typed", "create pod/shell", "done persistentvolumeclaim/saved"]);
+
+    let present = state(&[RestoreMarker { fills_claims: false, ..marker }.to_quota("wiki")]);
+    let sources = RestorableVolumes { find_snapshot: &|_| None, allows_empty_volumes: false };
+    let saved = SavedNamespace::extract(&state(&saved), "wiki").unwrap();
+    let result = NamespacePlan::fill_claims(&saved, &present, &sources);
+    assert!(matches!(result, Err(NamespaceRestoreError::OtherRestoreUnfinished(_))));
+}

@@ -45,7 +45,7 @@ enum AutoBackupSubcommand {
     Objects(BackupObjectArgs),
     /// Print the recovery key.
     Key,
-    /// Bring back a lost cluster with all its volumes on this node, or return one namespace to an earlier day.
+    /// Bring back a lost cluster with all its volumes on this node, return namespaces to an earlier day, or take over the data of another cluster.
     Restore(AutoRestoreArgs),
 }
 

@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use agent_socket::{AutoRestoreRequest, NamespacePlanQuery, NamespacePlanSummary, NamespaceRestoreRequest};
+use agent_socket::{
+    AutoBackupRequest, AutoRestoreRequest, NamespacePlanQuery, NamespacePlanSummary, NamespaceRestoreRequest,
+};
 use anyhow::{Context, Result};
 use auto_backup::format_local_time;
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use super::target::read_recovery_key;
 use crate::agent_request::{fetch_from_agent, post_to_agent};
@@ -18,27 +20,43 @@ use crate::output::table::align_columns;
 pub(super) const RESTORE_LOSS: &str = "The cluster returns to the backup, and its remaining nodes follow. Objects lose all changes since the backup.";
 
 #[derive(Debug, Args)]
+#[command(
+    group = ArgGroup::new("any_key").args(["key", "key_option"]),
+    group = ArgGroup::new("parts").args(["namespace", "claims", "images", "home_ca"]).multiple(true),
+)]
 pub(super) struct AutoRestoreArgs {
-    /// For a lost cluster: the file with the recovery key, or - for the standard input.
-    #[arg(required_unless_present = "namespace", conflicts_with_all = ["namespace", "dry_run", "allow_empty", "no_undo"])]
+    /// The file with the recovery key, or - for the standard input. Without further options, this restores a lost cluster.
+    #[arg(required_unless_present_any = ["key_option", "parts"])]
     key: Option<PathBuf>,
+    /// The same as KEY. A restore into a running cluster only reads the backups of the key, which can be from another cluster.
+    #[arg(long = "key", value_name = "FILE")]
+    key_option: Option<PathBuf>,
     /// Use the last backup up to this day or time, or the backup with this ID.
     #[arg(long, value_name = "DAY")]
     at: Option<String>,
     /// This node's address, if it has several.
-    #[arg(long, conflicts_with = "namespace")]
+    #[arg(long, conflicts_with = "parts")]
     address: Option<IpAddr>,
-    /// Restore only this namespace of the running cluster, with its objects and volumes. No key is needed.
+    /// Restore only this namespace of the running cluster, with its objects and volumes. The option can be repeated.
     #[arg(short, long)]
-    namespace: Option<String>,
-    /// Only show the plan for the namespace.
-    #[arg(long)]
+    namespace: Vec<String>,
+    /// Fill this cluster's claims, and restore the generated Secrets of their namespaces. Other objects stay as they are.
+    #[arg(long, requires = "any_key")]
+    claims: bool,
+    /// Add the pushed and loaded images that this cluster lacks.
+    #[arg(long, requires = "any_key")]
+    images: bool,
+    /// Replace this cluster's home CA with the saved CA, which your devices already trust.
+    #[arg(long, requires = "any_key")]
+    home_ca: bool,
+    /// Only show the plan.
+    #[arg(long, requires = "parts")]
     dry_run: bool,
     /// Give empty volumes to the namespace's claims whose data is lost.
-    #[arg(long)]
+    #[arg(long, requires = "namespace", conflicts_with = "claims")]
     allow_empty: bool,
-    /// Do not make the backup with which the restore of the namespace can be undone.
-    #[arg(long)]
+    /// Do not make the backup with which the restore of a namespace or of claims can be undone.
+    #[arg(long, requires = "parts")]
     no_undo: bool,
 }
 
@@ -48,34 +66,54 @@ pub(super) async fn run(
     as_json: bool,
     confirmation: Confirmation,
 ) -> Result<()> {
-    let Some(namespace) = &args.namespace else { return restore_cluster(args, socket, confirmation).await };
+    let key = args.key.as_deref().or(args.key_option.as_deref()).map(read_recovery_key).transpose()?;
+    let restarts_pods = args.claims || !args.namespace.is_empty();
+    if !(restarts_pods || args.images || args.home_ca) {
+        return restore_cluster(args, key.context("the recovery key is missing")?, socket, confirmation)
+            .await;
+    }
+    // A new cluster has no backups of its own yet.
+    let lacks_backups =
+        key.is_some() && fetch_from_agent(socket, &AutoBackupRequest::Status).await?.into_status().is_none();
     let restore = NamespaceRestoreRequest {
-        namespace: namespace.clone(),
+        key,
+        namespaces: args.namespace.clone(),
+        fills_claims: args.claims,
+        restores_images: args.images,
+        restores_home_ca: args.home_ca,
         at: args.at.clone(),
         allows_empty_volumes: args.allow_empty,
-        skips_undo_backup: args.no_undo,
+        skips_undo_backup: args.no_undo || lacks_backups,
     };
     let query = NamespacePlanQuery { restore, is_dry_run: args.dry_run };
     let plan = fetch_from_agent(socket, &query).await?;
     if as_json && args.dry_run {
         return Ok(print_json(&plan)?);
     }
-    print_plan(namespace, &plan);
+    print_plan(&plan);
     if plan.has_changes && !args.dry_run {
-        let undo = if args.no_undo { " You cannot undo this." } else { "" };
-        confirm_destruction(
-            confirmation,
-            &format!("This restarts all pods of {namespace}, and makes the changes of the plan.{undo}"),
-        )?;
+        let restart = match args.namespace.join(", ") {
+            _ if !restarts_pods => String::new(),
+            names if names.is_empty() => {
+                "restarts all pods in the namespaces of these claims, and ".to_owned()
+            }
+            names => format!("restarts all pods of {names}, and "),
+        };
+        let undo = if query.restore.skips_undo_backup { " You cannot undo this." } else { "" };
+        confirm_destruction(confirmation, &format!("This {restart}makes the changes of the plan.{undo}"))?;
         // Another backup may have been made while the user read the plan.
         post_to_agent(socket, &NamespaceRestoreRequest { at: Some(plan.backup_id), ..query.restore }).await?;
     }
     Ok(())
 }
 
-async fn restore_cluster(args: &AutoRestoreArgs, socket: &Path, confirmation: Confirmation) -> Result<()> {
+async fn restore_cluster(
+    args: &AutoRestoreArgs,
+    key: String,
+    socket: &Path,
+    confirmation: Confirmation,
+) -> Result<()> {
     install::require_memory_controller()?;
-    let key = read_recovery_key(args.key.as_deref().context("the recovery key is missing")?)?;
     // The agent restores only a cluster that no longer runs, so a script needs no `--yes`.
     if confirmation == Confirmation::Ask {
         confirm_destruction(confirmation, RESTORE_LOSS)?;
@@ -83,13 +121,11 @@ async fn restore_cluster(args: &AutoRestoreArgs, socket: &Path, confirmation: Co
     Ok(post_to_agent(socket, &AutoRestoreRequest { key, at: args.at.clone(), address: args.address }).await?)
 }
 
-fn print_plan(namespace: &str, plan: &NamespacePlanSummary) {
+fn print_plan(plan: &NamespacePlanSummary) {
     let backup = format!("the backup {} of {}", plan.backup_id, format_local_time(plan.backup_time));
     match plan.has_changes {
-        true => println!("The plan returns the namespace {namespace} to {backup}:"),
-        false => println!(
-            "There is nothing to restore in the namespace {namespace} from {backup}. --at selects another backup"
-        ),
+        true => println!("The plan restores from {backup}:"),
+        false => println!("There is nothing to restore from {backup}. --at selects another backup"),
     }
     let rows = plan.steps.iter().map(|step| [&step.action, &step.object, &step.note].map(String::clone));
     align_columns(rows).iter().for_each(|line| println!("  {line}"));

@@ -18,7 +18,7 @@ use crate::output::hidden_input::read_line_without_echo;
 pub(super) const SSH_KEY_PATH: &str = "/root/.ssh/bramble-backups";
 const MAX_KEY_BYTES: u64 = 64 << 10;
 
-pub(super) fn read_recovery_key(path: &Path) -> Result<String> {
+pub(crate) fn read_recovery_key(path: &Path) -> Result<String> {
     if path == Path::new("-") && io::stdin().is_terminal() {
         eprintln!("Paste the recovery key, and press Enter and Ctrl+D:");
     }

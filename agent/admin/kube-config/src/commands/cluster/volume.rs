@@ -14,6 +14,7 @@ use resources::values::time::format_human_duration;
 use sys::format_size;
 
 use crate::agent_request::{connect_as_administrator, post_to_agent};
+use crate::commands::backup::target::read_recovery_key;
 use crate::commands::cluster::info::request_problems;
 use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
@@ -70,6 +71,9 @@ pub(crate) enum VolumeSubcommand {
         /// Erase the files that differ from the backup, if the disk has no room to keep them.
         #[arg(long, conflicts_with_all = ["node", "path"])]
         overwrite: bool,
+        /// Read the backups of this recovery key, which can be from another cluster. - reads it from the standard input.
+        #[arg(long, value_name = "FILE")]
+        key: Option<PathBuf>,
     },
     /// Give a claim the data of its deleted volume. The claim need not exist yet. Its present files are put aside.
     Undelete {
@@ -212,13 +216,19 @@ pub(crate) async fn run(
         VolumeSubcommand::Recover { claim, from, copy_of: None, .. } => {
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
         }
-        VolumeSubcommand::Restore { claim, at, node, path, overwrite } => {
+        VolumeSubcommand::Restore { claim, at, node, path, overwrite, key } => {
             let (claim, at) = (claim.clone(), at.clone());
-            let request = match path.clone() {
+            let mut request = match path.clone() {
                 Some(path) => VolumeRestoreRequest::RestorePath { claim, at, path },
                 None if *overwrite => VolumeRestoreRequest::Overwrite { claim, at },
                 None => VolumeRestoreRequest::Restore { claim, at, node: node.clone() },
             };
+            if let Some(file) = key {
+                request = VolumeRestoreRequest::WithKey {
+                    key: read_recovery_key(file)?,
+                    request: Box::new(request),
+                };
+            }
             return Ok(post_to_agent(socket, &request).await?);
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },

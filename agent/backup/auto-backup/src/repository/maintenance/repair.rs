@@ -64,6 +64,11 @@ impl ResticSession {
         {
             return run.ensure_success().map(|()| run.output);
         }
+        if self.config.key.is_read_only() {
+            let detail = "the repository's index is damaged, and this command only reads. Type `restic repair index` on \
+                          your computer, with the variables of the recovery key";
+            return Err(FailureCause::Other.with_detail(detail).into());
+        }
         tracing::warn!("repairing index of backups");
         self.run(RunMode::Quick, &["unlock"]).and_then(|_| self.repair_index()).map_err(|error| {
             FailureCause::Other.with_detail(format!(
