@@ -12,4 +12,5 @@ mod network;
 mod node_commands;
 mod pods;
 mod responsiveness;
+mod slow_link;
 mod state;

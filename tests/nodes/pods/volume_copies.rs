@@ -18,6 +18,8 @@ use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
 
+use crate::slow_link::{RATE_AND_TIME, SlowLink};
+
 fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestCluster {
     let cluster = TestCluster::start(name, "--nodes 3");
     cluster.wait_for_three_voters(1);
@@ -275,7 +277,12 @@ fn moves_lose_nothing_and_survive_power_cuts() {
             .is_some_and(|copy| copy.verified_seconds.is_some() && copy.damaged_files == 0)
     });
     damage_copy(&cluster, 3);
-    assert!(cluster.run(1, "kube-config volume move data node3").contains("Moved default/data to node3"));
+    // Node 1 shows the progress, although the data goes from node 2 to node 3.
+    let (link, copied_bytes) = (SlowLink::start(&cluster, 2), "Copying: [0-9.]+ [KM]iB of 40 MiB");
+    let write_video = "cd /var/lib/bramble/volumes/pvc-* && head -c 40M /dev/urandom >video";
+    cluster.run(2, write_video);
+    let output = link.run_with_progress(1, "kube-config volume move data node3", copied_bytes);
+    assert!(output.contains("Moved default/data to node3"), "{output}");
     assert_complete("node3", 3);
     cluster.run(2, "! ls -d /var/lib/bramble/volumes/pvc-*");
     wait_for_new_copy(&cluster, "node2");
@@ -296,8 +303,13 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     cluster.api::<Node>().wait_for("node2", "has no taint", |node| {
         node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
     });
-    let output = cluster.run(3, "kube-config disable-node --yes");
+    let (link, link_of_first_copy) = (SlowLink::start(&cluster, 3), SlowLink::start(&cluster, 2));
+    cluster.run(3, write_video);
+    let output = link.run_with_progress(3, "kube-config disable-node --yes", copied_bytes);
     assert!(output.contains("Moved default/data to node2"), "{output}");
+    let first_copy = format!("default/data gets its first copy on node1. {copied_bytes}, {RATE_AND_TIME}");
+    cluster.wait_for_success(1, &format!("kube-config volume ls | grep -E '{first_copy}'"));
+    link_of_first_copy.run_with_progress(1, "kube-config volume verify data", copied_bytes);
     assert_complete("node2", 4);
     wait_for_new_copy(&cluster, "node1");
 

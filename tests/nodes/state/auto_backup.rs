@@ -11,11 +11,12 @@ mod volumes;
 use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::web::CURL;
-use tests::{TestCluster, repository_root};
+use tests::{TestCluster, in_terminal, repository_root};
 
 use crate::applications::notifications::{FAST_CLOCK, NtfyServer};
 use crate::lan_server::{LanServer, lan_address};
 use crate::pods::volume_copies::{database_pod_spec, deploy_application, pod_spec, read_database_check};
+use crate::slow_link::SlowLink;
 
 const SITE_FILES: &str = "/var/ssd/pvc-*_default_site";
 /// Prints everything that a backup has to keep of the working directory.
@@ -78,15 +79,18 @@ fn applications_return_after_the_loss_of_one_node_and_of_all_nodes() {
     deploy_site(cluster);
     cluster.run(1, &format!("kubectl uncordon node1 node2 && kube-config notify {}", ntfy.topic_url()));
     cluster.run(3, &format!(
-        "cd {SITE_FILES} && echo Monday >index.html && head -c 3M /dev/urandom >video && ln video 'same video' && \
+        "cd {SITE_FILES} && echo Monday >index.html && head -c 40M /dev/urandom >video && ln video 'same video' && \
          ln -s /etc link && mkfifo pipe && chown 7 . video && python3 -c 'import os; os.setxattr(\"video\", \"user.title\", b\"x\")'"
     ));
     let describe_site = |node| cluster.run(node, &format!("cd {SITE_FILES} && {DESCRIBE_FILES}"));
     let site_files = describe_site(3);
     assert_eq!(read_database_check(cluster, "node2"), [0, 0]);
     // No scheduled backup runs during the test.
-    let key = cluster
-        .run(2, &format!("kube-config auto-backup enable rest:http://{nas}/ --at $(date -d -1hour +%R)"));
+    let enable =
+        format!("kube-config auto-backup enable rest:http://{nas}/ --at $(date -d -1hour +%R) >key.txt");
+    // Node 2 shows the progress, although it neither leads nor has the site.
+    SlowLink::start(cluster, 3).run_with_progress(2, &enable, "Saving: [0-9.]+ MiB of 80 MiB");
+    let key = cluster.run(2, "cat key.txt");
     let page = format!("{CURL} http://{}:8080/", cluster.node_address(1));
     cluster.wait_for_success("lan", &format!("{page} | grep '2 / 2 with a backup'"));
 
@@ -98,14 +102,17 @@ fn applications_return_after_the_loss_of_one_node_and_of_all_nodes() {
             .expect_failure(1, "kube-config volume restore --yes site --at 2020-01-01")
             .contains("choose one of these")
     );
-    cluster.run(1, "kube-config volume restore --yes site --at $(date +%F)");
+    let restore = "kube-config volume restore --yes site --at $(date +%F)";
+    SlowLink::start(cluster, "lan").run_with_progress(2, restore, "Downloading: [0-9.]+ [KM]iB of 40 MiB");
     wait_for_page(cluster, "Monday\n");
     assert_eq!(cluster.run(3, "cat /var/ssd/.replaced/*/index.html"), "Tuesday\n");
 
     cluster.run_node_actions(2, "--kill");
     let command = "kube-config volume restore default/data";
     ntfy.wait_for_message(cluster, &format!("`{command}`"));
-    cluster.run(1, &format!("{command} --yes"));
+    let output = cluster
+        .run(1, &format!("export TERM=xterm; {}", in_terminal(&format!("{command} --yes --json"), "")));
+    assert!(serde_json::from_str::<Value>(&output).is_ok(), "{output:?}");
     let counts = read_database_check(cluster, "node1");
     assert!(counts[0] > 0 && counts[1] > 0, "{counts:?}");
 

@@ -42,7 +42,7 @@ fn upgrade_is_kept_when_the_agent_is_healthy() -> Result<()> {
     let command = format!("kube-config upgrade {} --no-reboot", server.url("10.0.2.2"));
     let output = guest.run_command(&command, 15 * MINUTE)?;
     // The first part of the bundle was already written when the download broke off.
-    assert!(output.code != 0 && output.text.contains("MB/s"), "{}", output.text);
+    assert!(output.code != 0 && output.text.contains("B/s"), "{}", output.text);
     let status = guest.run_successfully("kube-config upgrade --status", MINUTE)?;
     assert!(status.contains("slot a (running): good"), "{status}");
     assert!(status.contains("slot b: holds no complete system"), "{status}");

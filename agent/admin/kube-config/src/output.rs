@@ -43,10 +43,13 @@ pub(crate) mod problems;
 pub(crate) mod progress_printer;
 pub(crate) mod table;
 
+fn is_dumb_terminal() -> bool {
+    std::env::var_os("TERM").is_some_and(|value| value == "dumb")
+}
+
 /// Colours a text for the standard output, if that is a terminal whose user has not turned colours off.
 pub(crate) fn paint(text: &str, color: AnsiColor) -> String {
-    let is_off = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
-        || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
+    let is_off = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is_dumb_terminal();
     let style = color.on_default();
     if is_off || !io::stdout().is_terminal() { text.to_owned() } else { format!("{style}{text}{style:#}") }
 }

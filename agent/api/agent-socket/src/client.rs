@@ -11,7 +11,9 @@ use tcp_connections::send_http_request;
 use tokio::net::UnixStream;
 
 use crate::messages::node::{AgentInfo, InfoQuery};
-use crate::response::{AgentResponseLine, CommandError, CommandErrorCode};
+use crate::response::{
+    AgentResponseLine, BYTE_PROGRESS_HEADER, CommandError, CommandErrorCode, ProgressMessage,
+};
 use crate::routes::AgentCommand;
 
 pub const AGENT_SOCKET: &str = "/run/bramble/agent.sock";
@@ -61,8 +63,26 @@ pub async fn call_agent<C: AgentCommand>(
     command: &C,
     mut on_progress: impl FnMut(&str) + Send,
 ) -> Result<C::Response, AgentRequestError> {
-    let result =
-        send_request(socket, C::METHOD, C::ROUTE, serde_json::to_vec(command)?, &mut on_progress).await?;
+    let on_message = |message| {
+        if let ProgressMessage::Text(text) = message {
+            on_progress(&text);
+        }
+    };
+    call_agent_with_progress(socket, command, false, on_message).await
+}
+
+/// Like [`call_agent`]. With `wants_bytes`, the agent also reports how far the command's transfers have come.
+///
+/// # Errors
+/// If the agent does not answer, or the command fails.
+pub async fn call_agent_with_progress<C: AgentCommand>(
+    socket: &Path,
+    command: &C,
+    wants_bytes: bool,
+    mut on_progress: impl FnMut(ProgressMessage) + Send,
+) -> Result<C::Response, AgentRequestError> {
+    let body = serde_json::to_vec(command)?;
+    let result = send_request(socket, C::METHOD, C::ROUTE, body, wants_bytes, &mut on_progress).await?;
     Ok(serde_json::from_value(result)?)
 }
 
@@ -79,7 +99,8 @@ async fn send_request(
     method: Method,
     path: &'static str,
     body: Vec<u8>,
-    on_progress: &mut (dyn FnMut(&str) + Send),
+    wants_bytes: bool,
+    on_progress: &mut (dyn FnMut(ProgressMessage) + Send),
 ) -> Result<Value, AgentRequestError> {
     let stream = UnixStream::connect(socket)
         .await
@@ -89,6 +110,9 @@ async fn send_request(
     *request.uri_mut() = Uri::from_static(path);
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("agent"));
     request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    if wants_bytes {
+        request.headers_mut().insert(BYTE_PROGRESS_HEADER, HeaderValue::from_static("true"));
+    }
     let mut response = send_http_request(stream, request).await?.into_body();
     let (mut buffer, mut error_message, mut code) = (Vec::new(), None, CommandErrorCode::Other);
     while let Some(frame) = response.frame().await {
@@ -99,7 +123,8 @@ async fn send_request(
             let line: Vec<u8> = buffer.drain(..=searched_bytes + length).collect();
             searched_bytes = 0;
             match serde_json::from_slice(&line)? {
-                AgentResponseLine::Progress(text) => on_progress(&text),
+                AgentResponseLine::Progress(text) => on_progress(ProgressMessage::Text(text)),
+                AgentResponseLine::Bytes(progress) => on_progress(ProgressMessage::Bytes(progress)),
                 AgentResponseLine::Error(text) => error_message = Some(text),
                 AgentResponseLine::Code(reported_code) => code = reported_code,
                 AgentResponseLine::Done(value) => return Ok(value),

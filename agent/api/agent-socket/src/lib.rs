@@ -5,6 +5,7 @@
 //! Messages of both tell users what to type next, and [`command_as_root`] adapts that to the installation.
 
 mod agent_defaults;
+mod byte_progress;
 mod client;
 mod faults;
 mod manifest_report;
@@ -18,7 +19,8 @@ pub use agent_defaults::{
     AGENT_CONFIG_FILE, AGENT_CONFIG_PATH, DEFAULT_API_PORT, DEFAULT_DATA_DIR, DEFAULT_KUBELET_PORT,
     DEFAULT_STATUS_PORT, NODE_STATE_FILE, PUBLIC_FAILURE_FILE, PUBLIC_MISTAKES_FILE, node_name_or_hostname,
 };
-pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
+pub use byte_progress::{ByteActivity, ByteMeter, ByteProgress};
+pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, call_agent_with_progress, request_agent_info};
 pub use faults::no_leader_fault;
 pub use manifest_report::{FindingStatus, ManifestFinding, ManifestReport, ManifestText};
 pub use messages::addon::{AddonInfo, AddonLossQuery, AddonLosses, AddonQuery, AddonRequest, AddonWorkload};
@@ -52,7 +54,9 @@ pub use messages::volume::{
     ClaimName, DeletedVolumeSummary, DiskSpaceRequest, OtherVolumeData, VolumeCopySummary,
     VolumeErasureQuery, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
 };
-pub use response::{CommandError, CommandErrorCode, ProgressReporter};
+pub use response::{
+    BYTE_PROGRESS_INTERVAL, CommandError, CommandErrorCode, ProgressMessage, ProgressReporter,
+};
 pub use routes::AgentCommand;
 pub use server::CommandServer;
 pub use sudo_command::{command_as_root, is_in_sudo_path};

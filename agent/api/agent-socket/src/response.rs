@@ -2,15 +2,30 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::byte_progress::ByteProgress;
+
+/// A client asks for [`ProgressMessage::Bytes`] with this header, because older clients refuse those lines.
+pub(crate) const BYTE_PROGRESS_HEADER: &str = "bramble-byte-progress";
+pub const BYTE_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum ProgressMessage {
+    Text(String),
+    /// Replaces the previous numbers. `None` says that no transfer is measured any more.
+    Bytes(Option<ByteProgress>),
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AgentResponseLine<T> {
     /// A message to the user about the progress of the request.
     Progress(String),
+    Bytes(Option<ByteProgress>),
     /// What is wrong, and what to do.
     Error(String),
     /// Can follow an error. The code has its own line, because older clients refuse a second field in the error's line.
@@ -50,12 +65,19 @@ impl CommandErrorCode {
 #[derive(Clone)]
 pub struct ProgressReporter {
     send_line: Arc<dyn Fn(String) + Send + Sync>,
+    /// `None` if the user does not see the bytes of transfers.
+    send_bytes: Option<Arc<dyn Fn(Option<ByteProgress>) + Send + Sync>>,
     disconnection: CancellationToken,
 }
 
 impl ProgressReporter {
     pub fn new(send_line: impl Fn(String) + Send + Sync + 'static) -> Self {
-        Self { send_line: Arc::new(send_line), disconnection: CancellationToken::new() }
+        Self { send_line: Arc::new(send_line), send_bytes: None, disconnection: CancellationToken::new() }
+    }
+
+    #[must_use]
+    pub fn sending_bytes(self, send_bytes: impl Fn(Option<ByteProgress>) + Send + Sync + 'static) -> Self {
+        Self { send_bytes: Some(Arc::new(send_bytes)), ..self }
     }
 
     /// Discards the progress of work for which no user waits.
@@ -65,6 +87,38 @@ impl ProgressReporter {
 
     pub fn report(&self, text: impl Into<String>) {
         (self.send_line)(text.into());
+    }
+
+    pub fn report_bytes(&self, progress: Option<ByteProgress>) {
+        self.send_bytes.iter().for_each(|send| send(progress));
+    }
+
+    /// Runs `work`. While the user sees the bytes of transfers, this also runs `report`, which reports them.
+    pub async fn with_bytes<T>(&self, report: impl Future, work: impl Future<Output = T>) -> T {
+        let report = async {
+            self.disconnection.run_until_cancelled(report).await;
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = work => result,
+            result = report, if self.send_bytes.is_some() => result,
+        };
+        self.report_bytes(None);
+        result
+    }
+
+    /// Reports the results of `read` until the future is dropped.
+    pub async fn poll_bytes<F: Future<Output = Option<ByteProgress>>>(&self, read: impl Fn() -> F) {
+        let mut previous = None;
+        loop {
+            let progress = read().await;
+            // An idle node stays silent, so that it does not erase the numbers of another node.
+            if progress.or(previous).is_some() {
+                self.report_bytes(progress);
+            }
+            previous = progress;
+            tokio::time::sleep(BYTE_PROGRESS_INTERVAL).await;
+        }
     }
 
     /// Resolves when the user has disconnected, for example with Ctrl+C.

@@ -9,12 +9,14 @@ use axum::extract::DefaultBodyLimit;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use http::{Method, StatusCode, Uri};
+use http::{HeaderMap, Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 
-use crate::response::{AgentResponseLine, CommandError, CommandErrorCode, ProgressReporter};
+use crate::response::{
+    AgentResponseLine, BYTE_PROGRESS_HEADER, CommandError, CommandErrorCode, ProgressReporter,
+};
 use crate::routes::AgentCommand;
 
 /// The largest request contains a backup of the cluster's state.
@@ -65,8 +67,8 @@ impl<A: Send + Sync + 'static> CommandServer<A> {
 
     pub async fn serve(self, listener: UnixListener) -> io::Result<()> {
         let handlers = Arc::new(self.handlers);
-        let respond = move |method: Method, uri: Uri, body: Bytes| async move {
-            start_command(&handlers, &method, uri.path(), &body)
+        let respond = move |method: Method, uri: Uri, headers: HeaderMap, body: Bytes| async move {
+            start_command(&handlers, &method, uri.path(), &headers, &body)
         };
         let router = axum::Router::new().fallback(respond).layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES));
         axum::serve(listener, router).await
@@ -77,14 +79,20 @@ fn start_command(
     handlers: &[CommandHandler],
     method: &Method,
     route: &str,
+    headers: &HeaderMap,
     body: &[u8],
 ) -> (StatusCode, Body) {
     // `None` ends the response, because another task can keep the reporter and its sender.
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let progress_sender = sender.clone();
-    let progress = ProgressReporter::new(move |text| {
-        let _ = progress_sender.send(Some(encode_notice(&AgentResponseLine::Progress(text))));
+    let (text_sender, byte_sender) = (sender.clone(), sender.clone());
+    let mut progress = ProgressReporter::new(move |text| {
+        let _ = text_sender.send(Some(encode_notice(&AgentResponseLine::Progress(text))));
     });
+    if headers.contains_key(BYTE_PROGRESS_HEADER) {
+        progress = progress.sending_bytes(move |bytes| {
+            let _ = byte_sender.send(Some(encode_notice(&AgentResponseLine::Bytes(bytes))));
+        });
+    }
     let mut candidates =
         handlers.iter().filter(|handler| handler.method == method && handler.route == route).peekable();
     let failure_status =
@@ -140,8 +148,15 @@ mod tests {
 
     use super::*;
     use crate::{
-        AgentRequestError, ImageCommand, ImageQuery, JoinTokenRequest, ProblemQuery, ServiceQuery,
-        VolumeRequest, call_agent,
+        AgentRequestError, ByteActivity, ByteProgress, ImageCommand, ImageQuery, JoinTokenRequest,
+        ProblemQuery, ProgressMessage, ServiceQuery, VolumeRequest, call_agent, call_agent_with_progress,
+    };
+
+    const BYTES: ByteProgress = ByteProgress {
+        activity: ByteActivity::Copying,
+        done_bytes: 1,
+        total_bytes: None,
+        bytes_per_second: None,
     };
 
     fn start_server(directory: &Path, finished: Arc<Notify>) -> PathBuf {
@@ -149,6 +164,7 @@ mod tests {
             .handle(async |_, ImageQuery::List, _| Ok(Vec::new()))
             .handle(async |_, _: ImageCommand, progress| {
                 progress.report("one");
+                progress.with_bytes(async {}, async { progress.report_bytes(Some(BYTES)) }).await;
                 bail!("two")
             })
             .handle(async |_, JoinTokenRequest, _| Ok("token".to_owned()))
@@ -182,6 +198,17 @@ mod tests {
             stream.read_to_string(&mut response).await.unwrap();
             assert_eq!(response.split_once("\r\n\r\n").unwrap().1, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn client_that_asks_for_bytes_gets_them_and_their_end() {
+        use ProgressMessage::{Bytes, Text};
+        let (directory, mut messages) = (tempfile::tempdir().unwrap(), Vec::new());
+        let socket = start_server(directory.path(), Arc::default());
+        call_agent_with_progress(&socket, &ImageCommand::Prune, true, |message| messages.push(message))
+            .await
+            .unwrap_err();
+        assert_eq!(messages, [Text("one".to_owned()), Bytes(Some(BYTES)), Bytes(None)]);
     }
 
     #[tokio::test]

@@ -104,7 +104,9 @@ impl BackupService {
         request: AutoBackupRequest,
         progress: &ProgressReporter,
     ) -> Result<AutoBackupResponse> {
-        self.ask_leader(LeaderRequest::Command(request), progress).await
+        let saves_data = matches!(request, AutoBackupRequest::Run);
+        let command = self.ask_leader(LeaderRequest::Command(request), progress);
+        if saves_data { self.with_progress(progress, command).await } else { command.await }
     }
 
     /// Interrupts a running backup. The oldest backup comes first.

@@ -39,6 +39,7 @@ pub use self::backups::BackedUpVolume;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::copy_pacing::CopyBudget;
 use self::regular_copies::RegularCopy;
+use self::reports::RunningMeter;
 use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::inventory::list_volume_entries;
@@ -71,6 +72,7 @@ pub struct VolumeCopyService {
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
     running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
+    meters: Mutex<Vec<RunningMeter>>,
     faults: FaultRegistry,
     /// Changes when a copy on this node was found damaged, or was deleted to make room.
     found_damage: watch::Sender<()>,
@@ -125,6 +127,7 @@ impl VolumeCopyService {
             confirmed_copies: Mutex::default(),
             copy_problems: Mutex::default(),
             running_tasks: Mutex::default(),
+            meters: Mutex::default(),
             faults,
             found_damage: watch::Sender::default(),
             new_claims: watch::Sender::default(),
@@ -135,6 +138,7 @@ impl VolumeCopyService {
     pub fn router(self: &Arc<Self>) -> Router {
         Router::new()
             .route("/volumes", get(reports::serve_stored_volumes))
+            .route("/volumes/{name}/progress", get(reports::serve_progress))
             .route("/volumes/{name}/transfer", post(transfer_steps::serve_transfer_step))
             .route("/volumes/{name}/verify", post(verification::serve_verification))
             .route("/volumes/deleted/{id}", delete(deleted_volumes::serve_erasure))

@@ -326,6 +326,7 @@ fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume, nodes: &[Node]) -> Vo
             age_seconds: copy.and_then(NodeData::copy_age_seconds),
             verified_seconds: copy.and_then(|copy| copy.stored.details.verified_seconds),
             damaged_files: copy.map_or(0, NodeData::damaged_files),
+            progress: None,
         }),
         problem: describe_problem(survey, owner, copy, nodes),
     }

@@ -6,6 +6,7 @@ mod applications;
 mod deleted;
 mod former_copies;
 mod inventory;
+mod progress;
 mod recovery;
 mod secrets;
 mod verification;
@@ -91,6 +92,7 @@ impl VolumeCommand<'_> {
             .await
             .context("cannot list the classes")?;
         add_setting_problems(&mut list.volumes, &claims.items, &classes.items);
+        self.add_progress_of_first_copies(&mut list.volumes).await;
         Ok(list)
     }
 
@@ -244,6 +246,11 @@ impl VolumeCommand<'_> {
     }
 
     pub async fn follow_transfer(&self, owner: &ClaimedVolume, target: &str) -> Result<()> {
+        let nodes = [&owner.volume.placement.node, target];
+        self.with_progress(&owner.volume.name, nodes, self.follow_steps(owner, target)).await
+    }
+
+    async fn follow_steps(&self, owner: &ClaimedVolume, target: &str) -> Result<()> {
         let (api, claim) = (ResourceApi::<PersistentVolume>::all(self.client.clone()), &owner.claim);
         let mut reported_step = None;
         loop {

@@ -20,7 +20,12 @@ impl VolumeCommand<'_> {
         }
         let mut failures = 0;
         for owner in &volumes {
-            match self.verify_and_repair(owner).await {
+            let volume = &owner.volume;
+            let nodes = [&volume.placement.node, volume.copy_node.as_ref().unwrap_or(&volume.placement.node)];
+            match self
+                .with_progress(&volume.name, nodes.map(String::as_str), self.verify_and_repair(owner))
+                .await
+            {
                 Ok(result) => self.progress.report(format!("{}: {result}", owner.claim)),
                 Err(error) => {
                     self.progress.report(format!("{}: {error:#}", owner.claim));

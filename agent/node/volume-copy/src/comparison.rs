@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{FileType, Statx};
 
-use crate::block::block_count;
+use crate::block::{BLOCK_BYTES, block_count};
 use crate::checksum::{PART_BLOCKS, PartialChecksum, checksum_bytes};
 use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
 use crate::protocol::{ComparedBatch, ComparedEntry, CopyChannel, CopyOrigin, FileTime, SenderRequest};
@@ -47,6 +47,7 @@ pub fn send_comparison(
 ) -> Result<Vec<PathBuf>> {
     let sent_versions = SentVersions::read(versions_path)?;
     let tree = SourceTree::open(directory).map_err(file_error("open", directory))?;
+    channel.progress.total_bytes = origin.measured_bytes();
     channel.call(SenderRequest::Compare(origin))?;
     let (batch, batch_blocks, unanswered_batches, differences) = Default::default();
     let mut sender = ComparisonSender {
@@ -120,6 +121,7 @@ impl ComparisonSender {
             size: file.status.stx_size,
             ..Default::default()
         };
+        let (earlier_bytes, disk_bytes) = (self.channel.progress.done_bytes, file.status.stx_blocks * 512);
         loop {
             let is_last_part = ignore_media_error(read_next_part(file, &mut entry));
             let Some(is_last_part) = is_last_part.map_err(file_error("read", &self.tree.path.join(path)))?
@@ -127,6 +129,9 @@ impl ComparisonSender {
                 self.differences.insert(path.to_owned());
                 return Ok(());
             };
+            let read_bytes =
+                if is_last_part { disk_bytes } else { disk_bytes.min(entry.end_block * BLOCK_BYTES as u64) };
+            self.channel.progress.set(earlier_bytes + read_bytes);
             self.batch_blocks += entry.end_block - entry.first_block;
             self.batch.push(entry.clone());
             if self.batch.len() >= MAX_BATCH_ENTRIES || self.batch_blocks >= PART_BLOCKS {

@@ -45,6 +45,10 @@ pub struct CopyOrigin {
 }
 
 impl CopyOrigin {
+    pub(crate) fn measured_bytes(&self) -> Option<u64> {
+        (self.source_bytes > 0).then_some(self.source_bytes)
+    }
+
     /// The seed of hashes that the receiver stores between transfers. With any other seed, the receiver reads its objects.
     pub(crate) fn stable_seed(&self) -> u64 {
         XxHash3_64::oneshot(&self.directory_id.to_le_bytes())
@@ -272,12 +276,35 @@ pub struct CopyChannel {
     unsent: Vec<u8>,
     /// In both directions.
     pub(crate) transferred_bytes: u64,
+    pub(crate) progress: ProgressCounter,
+}
+
+type ProgressObserver = Box<dyn Fn(u64, Option<u64>) + Send>;
+
+/// Counts how much of a directory this end has sent, verified or compared.
+#[derive(Default)]
+pub(crate) struct ProgressCounter {
+    pub done_bytes: u64,
+    pub total_bytes: Option<u64>,
+    observer: Option<ProgressObserver>,
+}
+
+impl ProgressCounter {
+    pub(crate) fn set(&mut self, done_bytes: u64) {
+        self.done_bytes = done_bytes;
+        self.observer.iter().for_each(|observe| observe(done_bytes, self.total_bytes));
+    }
 }
 
 impl CopyChannel {
     pub fn new(stream: impl Read + Write + Send + 'static) -> Self {
         let stream = BufReader::with_capacity(64 << 10, Box::new(stream) as Box<dyn ByteStream + Send>);
-        Self { stream, unsent: Vec::new(), transferred_bytes: 0 }
+        Self { stream, unsent: Vec::new(), transferred_bytes: 0, progress: ProgressCounter::default() }
+    }
+
+    /// `observer` gets the bytes of the directory that are done, and their total if it is known. It is called for each block.
+    pub fn observe_progress(&mut self, observer: impl Fn(u64, Option<u64>) + Send + 'static) {
+        self.progress.observer = Some(Box::new(observer));
     }
 
     pub fn read_peer_request(&mut self) -> Result<PeerRequest> {
@@ -340,6 +367,7 @@ impl CopyChannel {
     }
 
     pub(crate) fn queue_begin(&mut self, origin: CopyOrigin, verifies_first: bool, base: Option<Vec<u8>>) {
+        self.progress.total_bytes = origin.measured_bytes();
         let begin = if origin.is_optional { SenderRequest::BeginOptional } else { SenderRequest::Begin };
         self.queue_message(&RequestMessage { request: Some(begin(origin)), verifies_first, base });
     }

@@ -105,7 +105,11 @@ fn verify_with_keep_alives(store: &CopyStore, channel: &mut CopyChannel) -> Resu
     let mut verifier = CopyVerifier::default();
     loop {
         match verifier.verify_next_part(store) {
-            Ok(false) => channel.send_keep_alive()?,
+            Ok(false) => {
+                channel.progress.total_bytes = Some(verifier.total_bytes);
+                channel.progress.set(verifier.verified_bytes());
+                channel.send_keep_alive()?;
+            }
             // Without a usable info, the transfer compares all blocks anyway.
             Ok(true) | Err(CopyError::Damaged(_)) => return Ok(()),
             Err(error) => return Err(error),

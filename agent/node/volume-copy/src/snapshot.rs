@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FileType;
 use rustix::mount::MountFlags;
 
-use self::resting_parts::{RestingPart, find_resting_parts};
+use self::resting_parts::{RestingPart, TreeSurvey, find_resting_parts};
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{CopyChannel, CopyOrigin};
 use crate::receiver::receive_copy;
@@ -28,6 +28,8 @@ pub struct DirectorySnapshot {
     /// `None` if the whole directory is one resting part.
     copied_tree: Option<PathBuf>,
     resting_parts: Vec<RestingPart>,
+    /// The sum of the lengths of all regular files when the snapshot began.
+    pub content_bytes: u64,
 }
 
 impl DirectorySnapshot {
@@ -45,9 +47,10 @@ impl DirectorySnapshot {
             rustix::fs::syncfs(File::open(source)?)?;
             find_resting_parts(&SourceTree::open(source)?, changed_since)
         };
-        let (resting_parts, other_files) = survey().map_err(file_error("read", source))?;
+        let TreeSurvey { resting_parts, other_files, content_bytes } =
+            survey().map_err(file_error("read", source))?;
         if resting_parts.iter().any(|part| part.path == Path::new(".")) {
-            return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts });
+            return Ok(Self { source: source.to_owned(), copied_tree: None, resting_parts, content_bytes });
         }
         sys::create_private_directory(scratch).map_err(file_error("create", scratch))?;
         if other_files.bytes > 0 && !make_room(other_files) {
@@ -68,7 +71,7 @@ impl DirectorySnapshot {
                 return Err(CopyError::Changed(source.to_owned()));
             }
         }
-        Ok(Self { source: source.to_owned(), copied_tree: Some(tree), resting_parts })
+        Ok(Self { source: source.to_owned(), copied_tree: Some(tree), resting_parts, content_bytes })
     }
 
     /// The calling thread needs a mount namespace of its own.

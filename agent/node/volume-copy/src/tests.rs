@@ -4,6 +4,7 @@ mod export;
 mod handover;
 mod instants;
 pub(crate) mod power_cuts;
+mod progress;
 mod snapshot;
 
 use std::collections::BTreeMap;

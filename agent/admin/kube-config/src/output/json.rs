@@ -6,10 +6,17 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::MemfdFlags;
 use serde::Serialize;
 use serde::de::IgnoredAny;
+
+static IS_JSON_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn is_json_requested() -> bool {
+    IS_JSON_REQUESTED.load(Ordering::Relaxed)
+}
 
 /// Prints the document of a command. Its keys are in camelCase.
 pub(crate) fn print_json(document: &impl Serialize) -> serde_json::Result<()> {
@@ -28,6 +35,7 @@ pub(crate) struct CollectedOutput {
 
 impl CollectedOutput {
     pub(crate) fn start() -> io::Result<Self> {
+        IS_JSON_REQUESTED.store(true, Ordering::Relaxed);
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let collected = File::from(rustix::fs::memfd_create("output", MemfdFlags::CLOEXEC)?);
         rustix::stdio::dup2_stdout(&collected)?;

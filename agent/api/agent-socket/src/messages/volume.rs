@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::byte_progress::ByteProgress;
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClaimName {
     pub namespace: String,
@@ -130,6 +132,9 @@ pub struct VolumeCopySummary {
     pub verified_seconds: Option<u64>,
     #[serde(default)]
     pub damaged_files: u64,
+    /// Set while the first copy is being sent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ByteProgress>,
 }
 
 /// A directory or a copy that a deleted volume has left.

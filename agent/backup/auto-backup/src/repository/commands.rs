@@ -2,15 +2,16 @@
 //! have lost their power while they held a lock.
 
 use std::fs;
+use std::io::BufRead;
 
 use disk_space::{SpaceNeed, make_room_blocking};
 use jiff::Timestamp;
 use local_volumes::{BackedUpVolume, LocalVolumeError};
 use rustix::mount::UnmountFlags;
-use serde::Deserialize;
 use volume_copy::{CopyError, DirectorySnapshot};
 
 use super::process::{KNOWN_HOSTS_FILE, ResticSession, RunMode, SKIPPED_SNAPSHOT_TEXT};
+use super::progress::follow_backup;
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::locks::RepositoryLock;
@@ -104,17 +105,27 @@ impl ResticSession {
 
     /// Saves a path in the working directory, and returns the ID of the snapshot.
     pub(crate) fn save(&self, origin: &SnapshotOrigin, tags: &str, path: &str) -> Result<String> {
-        #[derive(Deserialize)]
-        struct Summary {
-            snapshot_id: String,
-        }
+        self.save_with_size(origin, tags, path, None)
+    }
+
+    /// `total_bytes` is the sum of the lengths of the files, for the progress.
+    fn save_with_size(
+        &self,
+        origin: &SnapshotOrigin,
+        tags: &str,
+        path: &str,
+        total_bytes: Option<u64>,
+    ) -> Result<String> {
         let time = origin.time.strftime("%F %T").to_string();
         let tags = origin.add_lineage_tags(tags);
         let labels = ["--host", &origin.cluster_id, "--time", &time, "--tag", &tags, lock_option(origin)];
         let command = ["backup", "--json", "--no-scan", "--read-concurrency=1", path];
-        let output = self.run(RunMode::Long, &[&command[..], &labels].concat())?;
-        let last_line = output.trim_ascii().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-        Ok(serde_json::from_slice::<Summary>(last_line)?.snapshot_id)
+        let mut snapshot_id = None;
+        let mut read_output = |output: &mut dyn BufRead| snapshot_id = follow_backup(output, total_bytes);
+        let run = self.execute(RunMode::Long, &[&command[..], &labels].concat(), Some(&mut read_output))?;
+        run.ensure_success()?;
+        let snapshot_id = snapshot_id.filter(|_| !run.messages.contains(SKIPPED_SNAPSHOT_TEXT));
+        Ok(snapshot_id.ok_or_else(|| self.describe_failure(None, &run.messages))?)
     }
 
     /// Replaces the tags of a snapshot that was saved with [`UNVERIFIED_TAG`].
@@ -124,9 +135,9 @@ impl ResticSession {
     }
 
     pub(crate) fn save_state(&self, origin: &SnapshotOrigin, state: bytes::Bytes) -> Result<()> {
-        fs::write(self.config.directory.join(STATE_FILE), state)
+        fs::write(self.config.directory.join(STATE_FILE), &state)
             .map_err(io_error("pass the state to restic"))?;
-        self.save(origin, STATE_TAGS, STATE_FILE).map(drop)
+        self.save_with_size(origin, STATE_TAGS, STATE_FILE, Some(state.len() as u64)).map(drop)
     }
 
     pub(crate) fn read_state(&self, id: &str) -> Result<Vec<u8>> {
@@ -174,7 +185,8 @@ impl ResticSession {
         let target = self.config.directory.join(claim);
         fs::create_dir_all(&target).map_err(io_error("create a mount point"))?;
         let mounted = snapshot.mount(&target).map_err(|error| LocalVolumeError::Copy(error).into());
-        let result = mounted.and_then(|()| self.save(origin, UNVERIFIED_TAG, claim));
+        let result = mounted
+            .and_then(|()| self.save_with_size(origin, UNVERIFIED_TAG, claim, Some(snapshot.content_bytes)));
         // If nothing was mounted, this fails.
         let _ = rustix::mount::unmount(&target, UnmountFlags::DETACH);
         // A file that vanishes makes restic fail, and is a reason for another attempt.

@@ -13,6 +13,7 @@ use local_volumes::{
 };
 
 use super::process::{ResticSession, RunMode};
+use super::progress::follow_restore;
 use crate::error::{Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::messages::parse_damaged_paths;
@@ -73,9 +74,9 @@ impl ResticSession {
         let (target, include) = (files.to_string_lossy(), format!("--include=/{}", escape_pattern(root)));
         let journals: Vec<String> = suffixes.iter().map(|suffix| format!("{include}{suffix}")).collect();
         let mut arguments =
-            vec!["restore", "--no-lock", "--json", "--sparse", "--delete", &include, "--target", &target, id];
+            vec!["restore", "--json", "--no-lock", "--sparse", "--delete", &include, "--target", &target, id];
         arguments.extend(journals.iter().map(String::as_str));
-        let run = self.execute(RunMode::Download(directory), &arguments, None)?;
+        let run = self.execute(RunMode::Download(directory), &arguments, Some(&mut follow_restore))?;
         let Some(failure) = run.failure else { return Ok(BackupLosses::default()) };
         let damaged = parse_damaged_paths(&run.messages, &target).ok_or(failure)?;
         // A server that has lost its disk also answers that files do not exist.

@@ -8,5 +8,6 @@ pub(crate) mod lost_files;
 mod maintenance;
 pub(crate) mod node_data;
 pub(crate) mod process;
+pub(crate) mod progress;
 pub(crate) mod rest_server;
 pub(crate) mod session;

@@ -288,7 +288,8 @@ impl ResticSession {
         let error_path = self.config.directory.join(ERROR_FILE);
         let start = || {
             File::create(self.config.directory.join(SSH_LOG_FILE))?;
-            let mut command = self.build_command(limit);
+            let mut command =
+                self.build_command(limit, matches!(arguments, ["backup" | "restore", "--json", ..]));
             command.args(arguments).stdout(output).stderr(File::create(&error_path)?);
             confine_process(&mut command, cgroup.open_process_lists()?);
             Ok((File::open(&error_path)?, command.spawn()?))
@@ -314,7 +315,7 @@ impl ResticSession {
         Ok(ResticRun { output: Vec::new(), messages, failure })
     }
 
-    fn build_command(&self, memory_limit: u64) -> Command {
+    fn build_command(&self, memory_limit: u64, reports_status: bool) -> Command {
         let SessionConfig { key, directory, .. } = &self.config;
         let mut command = Command::new("restic");
         command
@@ -323,6 +324,8 @@ impl ResticSession {
             .envs(key.restic_variables())
             .env("TMPDIR", directory)
             .env("TZ", "UTC");
+        // With --json, this turns on the status lines in spite of --quiet.
+        command.envs(reports_status.then_some(("RESTIC_PROGRESS_FPS", "2")));
         // Go's heap shares the limit with the program's code, and with the packs that wait in the tmpfs.
         command
             .env("GOMEMLIMIT", (memory_limit / 3 * 2).to_string())

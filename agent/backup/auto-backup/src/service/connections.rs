@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use agent_socket::{AutoBackupRequest, ProgressReporter};
-use futures::future::BoxFuture;
+use agent_socket::{AutoBackupRequest, ByteProgress, ProgressReporter};
+use futures::future::{BoxFuture, join_all};
 use local_volumes::PeerStream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use super::BackupService;
 use crate::error::{AutoBackupError, Result};
 use crate::repository::directory::RepositoryDirectory;
 use crate::repository::process::ResticSession;
+use crate::repository::progress::read_restic_progress;
 use crate::repository::rest_server::serve_repository;
 use crate::repository::session::{RepositoryNode, wait_until_restic_has_ended};
 use crate::rules::download::{DownloadRequest, NodeDownload};
@@ -61,6 +62,8 @@ pub(super) enum NodeRequest {
     NodeData(NodeDataRequest),
     /// The reply proves that the node's locks are stale.
     WaitForRestic,
+    /// Only this request is answered with [`NodeReply::Bytes`], which an agent of 25db34d3 would refuse. It has no end.
+    FollowProgress,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,6 +93,7 @@ enum FirstMessage {
 #[derive(Serialize, Deserialize)]
 enum NodeReply {
     Progress(String),
+    Bytes(Option<ByteProgress>),
     Done(Value),
     Failed(BackupFailure),
 }
@@ -161,7 +165,13 @@ impl BackupService {
         connection: &mut NodeConnection,
     ) -> io::Result<Result<Value>> {
         let (sender, mut lines) = mpsc::unbounded_channel();
-        let progress = ProgressReporter::new(move |line| drop(sender.send(json!(NodeReply::Progress(line)))));
+        let byte_sender = sender.clone();
+        let mut progress =
+            ProgressReporter::new(move |line| drop(sender.send(json!(NodeReply::Progress(line)))));
+        if matches!(request, NodeRequest::FollowProgress) {
+            progress =
+                progress.sending_bytes(move |bytes| drop(byte_sender.send(json!(NodeReply::Bytes(bytes)))));
+        }
         let mut work = self.execute(node, request, &progress);
         let result = loop {
             tokio::select! {
@@ -199,12 +209,30 @@ impl BackupService {
                     json!(self.download_here(download, progress).await?)
                 }
                 NodeRequest::NodeData(request) => self.execute_for_node_data(request).await?,
+                NodeRequest::FollowProgress => {
+                    json!(progress.poll_bytes(|| async { read_restic_progress() }).await)
+                }
                 NodeRequest::WaitForRestic => {
                     wait_until_restic_has_ended().await;
                     Value::Null
                 }
             })
         })
+    }
+
+    /// Runs `work`, and meanwhile shows how far restic has come. The leader decides on which node restic runs, so this asks
+    /// all nodes.
+    pub(crate) async fn with_progress<T>(
+        &self,
+        progress: &ProgressReporter,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let follow = |node: String| async move {
+            // A node that is off, or has an older version, shows no progress.
+            let _ = self.ask_node::<()>(&node, NodeRequest::FollowProgress, progress).await;
+            progress.report_bytes(None);
+        };
+        progress.with_bytes(join_all(self.cluster.trusted_nodes().into_iter().map(follow)), work).await
     }
 
     pub(super) async fn run_restic<T: Send + 'static>(
@@ -274,6 +302,7 @@ impl BackupService {
         loop {
             match read_message(&mut connection).await.map_err(connection_error)? {
                 NodeReply::Progress(line) => progress.report(line),
+                NodeReply::Bytes(bytes) => progress.report_bytes(bytes),
                 NodeReply::Done(result) => return Ok((result, connection)),
                 NodeReply::Failed(failure) => return Err(failure.into()),
             }

@@ -30,7 +30,8 @@ impl BackupService {
         request: DownloadRequest,
         progress: &ProgressReporter,
     ) -> Result<(String, BackupLosses)> {
-        Ok(match self.ask_leader(LeaderRequest::Download(Box::new(request)), progress).await? {
+        let download = self.ask_leader(LeaderRequest::Download(Box::new(request)), progress);
+        Ok(match self.with_progress(progress, download).await? {
             DownloadReply::Intact(name) => (name, BackupLosses::default()),
             DownloadReply::Damaged(name, lost) => (name, lost),
         })

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use agent_socket::ByteActivity;
 use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -155,8 +156,9 @@ impl VolumeCopyService {
         &self,
         volume: &LocalVolume,
         purpose: CopyPurpose,
-        channel: CopyChannel,
+        mut channel: CopyChannel,
     ) -> Result<(DataHistory, CopyStatistics), LocalVolumeError> {
+        self.measure_channel(&mut channel, volume, ByteActivity::Copying);
         let (volumes, path) = (&self.volumes, self.directory_of(volume)?);
         let (files, is_last) = (volumes.files(volume, &path), purpose == CopyPurpose::Handover);
         files.guards.wait_for_deletion();
@@ -291,7 +293,10 @@ impl VolumeCopyService {
                         guards.with_move(volume, |state| state.prebuilt.replace((prebuilt, scratch)));
                         result?;
                     }
-                    None => receive_copy(&store, origin, verifies_first, channel)?,
+                    None => {
+                        self.measure_channel(channel, volume, ByteActivity::Verifying);
+                        receive_copy(&store, origin, verifies_first, channel)?;
+                    }
                 }
                 self.record_current_copy(&volume.name, &store);
             }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_socket::ByteActivity;
 use api_client::{ApiEvent, EventRecorder};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use problem_kinds::ObjectFaultReporter;
@@ -225,7 +226,8 @@ impl VolumeCopyService {
         let _locks = Vec::from_iter(guards.iter().map(|guards| guards.transfer.lock()));
         let (mut started_copies, mut paths) = (Vec::new(), Vec::new());
         let begin = |copy: Result<OpenCopy, LocalVolumeError>| -> Result<(usize, u64), LocalVolumeError> {
-            let OpenCopy { volume, purpose, channel } = copy?;
+            let OpenCopy { volume, purpose, mut channel } = copy?;
+            self.measure_channel(&mut channel, &volume, ByteActivity::Copying);
             let path = self.directory_of(&volume)?;
             let (_, origin) = self.begin_sending(&volume, &path, purpose)?;
             let source_bytes = origin.source_bytes;

@@ -1,17 +1,35 @@
-//! Tells the leader, other nodes and `kube-config volume` which data of volumes this node has.
+//! Tells the leader, other nodes and `kube-config volume` which data of volumes this node has, and how far the node
+//! has come with copying or reading that data.
 
 use std::fs::File;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use agent_socket::{ByteActivity, ByteMeter, ByteProgress};
 use axum::Json;
-use axum::extract::{RawQuery, State};
-use volume_copy::{CopyStore, SourceTree};
-use volume_rules::{CONFIRMATION_RECORD_INTERVAL, StoredVolume, StoredVolumeKind};
+use axum::extract::{self, RawQuery, State};
+use volume_copy::{CopyChannel, CopyStore, SourceTree};
+use volume_rules::{CONFIRMATION_RECORD_INTERVAL, LocalVolume, StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
 use crate::inventory::{CONFIRMATION_FILE, measure_used_bytes, read_confirmation_age, seconds_since};
+
+pub(super) struct RunningMeter {
+    /// The measured volume, and the volumes that move together with it.
+    volumes: Vec<String>,
+    /// The transfer owns the meter.
+    meter: Weak<ByteMeter>,
+}
+
+pub(super) async fn serve_progress(
+    State(service): State<Arc<VolumeCopyService>>,
+    extract::Path(name): extract::Path<String>,
+) -> Json<Option<ByteProgress>> {
+    let meters = service.meters.lock();
+    let own_meters = meters.iter().filter(|running| running.volumes.contains(&name));
+    Json(own_meters.filter_map(|running| running.meter.upgrade()?.read()).reduce(ByteProgress::combine))
+}
 
 pub(super) async fn serve_stored_volumes(
     State(service): State<Arc<VolumeCopyService>>,
@@ -43,6 +61,26 @@ pub(super) fn find_last_change(directory: &Path) -> Option<u64> {
 }
 
 impl VolumeCopyService {
+    pub(super) fn start_meter(&self, volumes: Vec<String>, activity: ByteActivity) -> Arc<ByteMeter> {
+        let (meter, mut meters) = (Arc::new(ByteMeter::new(activity)), self.meters.lock());
+        meters.retain(|running| running.meter.strong_count() > 0);
+        meters.push(RunningMeter { volumes, meter: Arc::downgrade(&meter) });
+        meter
+    }
+
+    /// The meter ends with the channel.
+    pub(super) fn measure_channel(
+        &self,
+        channel: &mut CopyChannel,
+        volume: &LocalVolume,
+        activity: ByteActivity,
+    ) {
+        let moving_volumes = volume.transfer.iter().flat_map(|transfer| &transfer.volumes);
+        let names = moving_volumes.map(|part| part.name.clone()).chain([volume.name.clone()]);
+        let meter = self.start_meter(names.collect(), activity);
+        channel.observe_progress(move |done_bytes, total_bytes| meter.update(done_bytes, total_bytes));
+    }
+
     /// Lists the data of volumes on this node, with the last known usage of their directories. Blocks.
     pub fn list_stored_volumes_with_recent_usage(&self) -> Vec<StoredVolume> {
         let mut stored_volumes = self.list_stored_volumes(false);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent_socket::ByteActivity;
 use axum::Json;
 use axum::extract::{self, State};
 use volume_copy::{CopyChannel, CopyError, send_comparison};
@@ -154,15 +155,17 @@ impl VolumeCopyService {
     fn release_volume(
         &self,
         volume: &LocalVolume,
-        channel: CopyChannel,
+        mut channel: CopyChannel,
     ) -> Result<StepReport, LocalVolumeError> {
         let path = self.directory_of(volume)?;
         let Some(history) = self.volumes.with_keeper(volume, &path, |keeper| keeper.find_moved_history())?
         else {
             return Ok(StepReport::default());
         };
-        let (files, origin) =
+        let (files, mut origin) =
             (self.volumes.files(volume, &path), origin_of_copy(&volume.name, &history, true));
+        origin.source_bytes = measure_directory(&path).map_or(0, |usage| usage.bytes.used);
+        self.measure_channel(&mut channel, volume, ByteActivity::Comparing);
         let differences = send_comparison(&path, origin, channel, &files.sent_versions_path())?;
         if !differences.is_empty() {
             let damage = format!(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use agent_socket::ByteActivity;
 use axum::Json;
 use axum::extract::{Path, State};
 use sys::format_error_chain;
@@ -49,6 +50,7 @@ impl VolumeCopyService {
     /// Returns the number of damaged files, also if a transfer has repaired them meanwhile.
     async fn verify_copy(self: &Arc<Self>, name: String, path: PathBuf) -> Result<u64, LocalVolumeError> {
         let (store, guards) = (CopyStore::new(path), self.volumes.guards(&name));
+        let meter = self.start_meter(vec![name.clone()], ByteActivity::Verifying);
         // The thread ends soon after this future is dropped.
         let token = Arc::new(());
         let is_wanted = Arc::downgrade(&token);
@@ -60,6 +62,7 @@ impl VolumeCopyService {
                     break;
                 }
                 is_finished = verifier.verify_next_part(&store)?;
+                meter.update(verifier.verified_bytes(), Some(verifier.total_bytes));
                 damaged_files = store.read_health()?.damaged_files.max(damaged_files);
                 // A transfer that waits for the lock comes first.
                 parking_lot::MutexGuard::unlock_fair(lock);

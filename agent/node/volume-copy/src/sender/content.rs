@@ -198,6 +198,7 @@ impl ContentSender {
         for index in indexes {
             self.check_pause_limits()?;
             let length = read(index, &mut block)?;
+            self.channel.progress.set(self.channel.progress.done_bytes + length as u64);
             let (hash, position) = (hash_block(self.seed, &block), (index % SEGMENT_BLOCKS) as usize);
             if hash == *segment.hashes.get(position).unwrap_or(&segment.remainder) {
                 continue;

@@ -62,6 +62,8 @@ pub(super) struct TreeSender {
     direct_inodes: OnceCell<HashSet<u64>>,
     is_first_pass: bool,
     pub visited_files: u64,
+    /// The disk space of the inodes that the first pass has visited.
+    visited_bytes: u64,
     pub has_previous_copy: bool,
 }
 
@@ -87,6 +89,7 @@ impl TreeSender {
             direct_inodes: OnceCell::new(),
             is_first_pass: true,
             visited_files: 0,
+            visited_bytes: 0,
             has_previous_copy: false,
         })
     }
@@ -134,7 +137,9 @@ impl TreeSender {
             // The numbers of deleted files are used again, and such a file has to count as new.
             self.inodes.versions.retain(|id| result.visited.contains(id));
         }
-        self.is_first_pass = false;
+        if std::mem::take(&mut self.is_first_pass) {
+            self.content.channel.progress.set(self.visited_bytes);
+        }
         Ok(result)
     }
 
@@ -196,6 +201,11 @@ impl TreeSender {
         let id = status.stx_ino;
         let (is_first_visit, sent_version) = (result.visited.add(id), self.inodes.versions.get(id));
         self.visited_files += 1;
+        if self.is_first_pass && is_first_visit {
+            // The earlier inodes are done. They count with their disk space, as they do in the total.
+            self.content.channel.progress.set(self.visited_bytes);
+            self.visited_bytes += status.stx_blocks * 512;
+        }
         if sent_version == Some(version_of(status)) {
             return false;
         }

@@ -31,6 +31,7 @@ pub(super) struct RestingPart {
 struct SubtreeSummary {
     bytes: u64,
     inodes: u64,
+    content_bytes: u64,
     /// The sum of the versions of all files. `None` if a file has changed recently.
     version: Option<u64>,
 }
@@ -43,18 +44,22 @@ impl RestingPart {
     }
 }
 
-/// Also returns the size of all other files.
-pub(super) fn find_resting_parts(
-    tree: &SourceTree,
-    changed_since: i64,
-) -> io::Result<(Vec<RestingPart>, DiskUsage)> {
+pub(super) struct TreeSurvey {
+    pub resting_parts: Vec<RestingPart>,
+    pub other_files: DiskUsage,
+    pub content_bytes: u64,
+}
+
+pub(super) fn find_resting_parts(tree: &SourceTree, changed_since: i64) -> io::Result<TreeSurvey> {
     let mut parts = Vec::new();
     let summary = survey_subtree(tree, Path::new("."), &tree.root_status()?, changed_since, &mut parts)?;
     parts.sort_by_key(|part| Reverse(part.summary.bytes));
     parts.truncate(MAX_PARTS);
     let resting_bytes: u64 = parts.iter().map(|part| part.summary.bytes).sum();
     let resting_inodes: u64 = parts.iter().map(|part| part.summary.inodes).sum();
-    Ok((parts, DiskUsage { bytes: summary.bytes - resting_bytes, inodes: summary.inodes - resting_inodes }))
+    let other_files =
+        DiskUsage { bytes: summary.bytes - resting_bytes, inodes: summary.inodes - resting_inodes };
+    Ok(TreeSurvey { resting_parts: parts, other_files, content_bytes: summary.content_bytes })
 }
 
 fn survey_subtree(
@@ -67,6 +72,7 @@ fn survey_subtree(
     let mut summary = SubtreeSummary {
         bytes: status.stx_blocks * 512 + BYTES_PER_FILE,
         inodes: 1,
+        content_bytes: if file_type(status) == FileType::RegularFile { status.stx_size } else { 0 },
         version: (status.stx_ctime.tv_sec < changed_since).then(|| version_of(status)),
     };
     let (is_directory, earlier_parts) = (file_type(status) == FileType::Directory, parts.len());
@@ -79,6 +85,7 @@ fn survey_subtree(
                 survey_subtree(tree, &join_name(path, name.to_bytes()), &status, changed_since, parts)?;
             summary.bytes += child.bytes;
             summary.inodes += child.inodes;
+            summary.content_bytes = summary.content_bytes.saturating_add(child.content_bytes);
             summary.version =
                 summary.version.zip(child.version).map(|(sum, version)| sum.wrapping_add(version));
         }

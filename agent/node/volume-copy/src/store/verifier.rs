@@ -6,7 +6,7 @@ use super::CopyStore;
 use super::health::now_seconds;
 use super::objects::ObjectState;
 use super::record::ReadSource;
-use crate::block::block_count;
+use crate::block::{BLOCK_BYTES, block_count};
 use crate::checksum::{PART_BLOCKS, PartialChecksum};
 use crate::error::Result;
 use crate::inode_map::InodeSet;
@@ -24,9 +24,17 @@ pub struct CopyVerifier {
     next_shard: u64,
     next_id: u64,
     partly_read: Option<(Inode, PartialChecksum)>,
+    /// The sum of the lengths of the files. It is known after the first part.
+    pub total_bytes: u64,
+    finished_bytes: u64,
 }
 
 impl CopyVerifier {
+    pub fn verified_bytes(&self) -> u64 {
+        let blocks = self.partly_read.as_ref().map_or(0, |(_, checksum)| checksum.next_block);
+        self.finished_bytes + blocks * BLOCK_BYTES as u64
+    }
+
     /// Returns true when the verification is finished, or if there is no copy. The caller locks the store during the
     /// call. The first part is the structure of the whole copy, and each later part is about 8 MiB of content.
     pub fn verify_next_part(&mut self, store: &CopyStore) -> Result<bool> {
@@ -34,7 +42,9 @@ impl CopyVerifier {
         if let Some(info) = store.recover(source)? {
             if self.started_at.is_none() {
                 let started_at = now_seconds();
-                store.record_damage(find_damaged_structure(store, info.root)?)?;
+                let (damaged_ids, total_bytes) = verify_structure(store, info.root)?;
+                store.record_damage(damaged_ids)?;
+                self.total_bytes = total_bytes;
                 (self.started_at, self.has_checksums) = (Some(started_at), info.has_checksums);
                 return Ok(false);
             }
@@ -68,6 +78,7 @@ impl CopyVerifier {
                 ObjectState::Damaged => damaged_ids.push(inode.id),
                 ObjectState::PartlyRead => return store.record_damage(damaged_ids),
             }
+            self.finished_bytes += inode.size;
             read_blocks += BLOCKS_PER_OPEN + block_count(inode.size);
         }
         store.record_damage(damaged_ids)?;
@@ -89,8 +100,10 @@ impl CopyVerifier {
     }
 }
 
-/// Returns the directories whose listing is damaged, and the inodes that are listed but lost.
-fn find_damaged_structure(store: &CopyStore, root: u64) -> Result<Vec<u64>> {
+/// Returns the directories whose listing is damaged, and the inodes that are listed but lost. Also returns the sum of
+/// the lengths of the files.
+fn verify_structure(store: &CopyStore, root: u64) -> Result<(Vec<u64>, u64)> {
+    let mut total_bytes = 0;
     let (mut ids, mut listed_ids, mut damaged_ids) = (InodeSet::default(), InodeSet::default(), Vec::new());
     listed_ids.add(root);
     for shard in store.list_shards()? {
@@ -101,9 +114,11 @@ fn find_damaged_structure(store: &CopyStore, root: u64) -> Result<Vec<u64>> {
                     Some(listing) => listed_ids.extend(listing.ids),
                     None => damaged_ids.push(inode.id),
                 }
+            } else {
+                total_bytes += inode.size;
             }
         }
     }
     damaged_ids.extend(listed_ids.ids().filter(|id| !ids.contains(*id)));
-    Ok(damaged_ids)
+    Ok((damaged_ids, total_bytes))
 }

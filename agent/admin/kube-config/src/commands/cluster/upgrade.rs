@@ -19,7 +19,7 @@ use crate::agent_request::{connect_as_administrator, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
-use crate::output::progress_printer::ProgressPrinter;
+use crate::output::progress_printer::create_update_printer;
 
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
@@ -126,8 +126,7 @@ pub(crate) async fn run(
             },
         };
         let update = args.update_options(location);
-        let mut progress = ProgressPrinter::start();
-        let manifest = card.install_update(&update, move |done, total| progress.print(done, total)).await?;
+        let manifest = card.install_update(&update, create_update_printer()).await?;
         println!("Version {} is in slot {}, checked, and boots next.", manifest.version, running.other());
         println!("It stays once its agent is healthy; otherwise this system boots again.");
     }

@@ -5,7 +5,9 @@ mod own_data;
 
 use std::path::{Path, PathBuf};
 
-use agent_socket::{ClaimName, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary};
+use agent_socket::{
+    ClaimName, VolumeCopySummary, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
+};
 use anyhow::Result;
 use api_client::ResourceApi;
 use clap::Subcommand;
@@ -19,6 +21,7 @@ use crate::commands::cluster::info::request_problems;
 use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
 use crate::output::json::print_json;
 use crate::output::problems::format_problem;
+use crate::output::progress_printer::format_progress;
 use crate::output::table::align_columns;
 
 #[derive(Debug, Subcommand)]
@@ -286,6 +289,15 @@ fn format_list(list: &VolumeList) -> Vec<String> {
     };
     let header = ["CLAIM", "NODE", "USED", "LIMIT", "COPY", "VERIFIED", "PROBLEM"].map(str::to_owned);
     let mut lines = align_columns([header].into_iter().chain(list.volumes.iter().map(format_row)));
+    for volume in &list.volumes {
+        if let Some(VolumeCopySummary { node, progress: Some(progress), .. }) = &volume.copy {
+            lines.push(format!(
+                "\n{} gets its first copy on {node}. {}",
+                volume.claim,
+                format_progress(progress)
+            ));
+        }
+    }
     if !list.deleted.is_empty() {
         lines.extend(
             ["", "Deleted volumes, which a node erases earlier if it needs the space:"].map(str::to_owned),
