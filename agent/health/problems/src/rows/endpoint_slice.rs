@@ -10,7 +10,6 @@ use crate::text::{sanitize_names, sanitize_optional_name};
 pub struct EndpointSliceRow {
     pub namespace: String,
     pub service_name: String,
-    pub has_endpoints: bool,
     pub has_ready_endpoints: bool,
     pub(crate) port_names: Vec<String>,
     /// The ports named `http` and `https`. The slice of the built-in ingress has its configured ports here.
@@ -33,7 +32,6 @@ impl TableRow for EndpointSliceRow {
         Self {
             namespace: sanitize_optional_name(slice.metadata.namespace.as_deref()),
             service_name: sanitize_optional_name(service_name(slice)),
-            has_endpoints: !endpoints.is_empty(),
             has_ready_endpoints: endpoints.iter().any(is_ready),
             port_names: sanitize_names(
                 slice.ports.iter().flatten().map(|port| port.name.as_deref().unwrap_or_default()),

@@ -158,14 +158,8 @@ mod tests {
             uid: String::new(),
         });
         let frontend = Frontend { protocol: Protocol::Tcp, address: "10.0.0.5:80".parse().unwrap() };
-        let frontends = vec![FrontendReport {
-            owner,
-            frontend,
-            traffic,
-            endpoints: Vec::new(),
-            problem: None,
-            is_taken: false,
-        }];
+        let frontends =
+            vec![FrontendReport { owner, frontend, traffic, endpoints: Vec::new(), problem: None }];
         let report = ServiceReport { tcp: traffic, tcp_bytes: 4096, frontends, ..ServiceReport::default() };
         let mut requests = metrics.receive_requests();
         let respond = async { requests.recv().await.unwrap().send(report).unwrap() };

@@ -29,8 +29,6 @@ pub struct FrontendReport {
     pub endpoints: Vec<EndpointStatistics>,
     /// Why clients cannot connect, or not to all addresses of the node.
     pub problem: Option<String>,
-    /// True if another object or program has the address.
-    pub is_taken: bool,
 }
 
 /// Combines the objects with the statistics of the forwarder.
@@ -56,14 +54,7 @@ pub(crate) fn build_report(
         let (traffic, endpoints) = statistics
             .remove(frontend)
             .map_or_else(Default::default, |statistics| (statistics.traffic, statistics.endpoints));
-        FrontendReport {
-            owner: backends.owner.clone(),
-            frontend: *frontend,
-            traffic,
-            endpoints,
-            problem,
-            is_taken: failure.is_some(),
-        }
+        FrontendReport { owner: backends.owner.clone(), frontend: *frontend, traffic, endpoints, problem }
     });
     let mut frontends: Vec<FrontendReport> = served_frontends.collect();
     frontends.extend(table.conflicts().map(|conflict| {
@@ -73,7 +64,6 @@ pub(crate) fn build_report(
             frontend: conflict.frontend,
             traffic: TrafficStatistics::default(),
             endpoints: Vec::new(),
-            is_taken: true,
             problem: Some(format!("used by {} {namespace}/{name}", kind.to_lowercase())),
         }
     }));
