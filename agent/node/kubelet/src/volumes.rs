@@ -486,11 +486,8 @@ fn add_selected_keys(
 }
 
 pub fn unmount_subpaths(dir: &PodDir) -> io::Result<()> {
-    match fs::read_dir(dir.path().join("subpaths")) {
-        Ok(mut entries) => entries.try_for_each(|entry| remove_subpath_mount(&entry?.path())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
+    let entries = sys::ignore_missing(fs::read_dir(dir.path().join("subpaths")))?;
+    entries.into_iter().flatten().try_for_each(|entry| remove_subpath_mount(&entry?.path()))
 }
 
 /// Unmounts and deletes a pod's volumes, with everything that its containers mounted there. hostPath, CSI

@@ -343,11 +343,7 @@ pub(crate) fn cpu_shares_to_weight(shares: u64) -> u64 {
 }
 
 fn remove_cgroup_tree(dir: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e),
-    };
+    let Some(entries) = sys::ignore_missing(fs::read_dir(dir))? else { return Ok(()) };
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {

@@ -351,7 +351,7 @@ async fn serve_http(
         // Without the box, the task of a refused request would be as large as this future.
         Either::Right(Box::pin(async move {
             let is_http1 = request.version() < Version::HTTP_2;
-            let mut response = handler.handle_request(connection, request, &transfer).await;
+            let mut response = handler.handle_request(connection, client, request, &transfer).await;
             if is_http1 && end.is_cancelled() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }

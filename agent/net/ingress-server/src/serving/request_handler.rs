@@ -45,8 +45,8 @@ use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
 use crate::serving::error_page::{challenge_response, error_page, preflight_response, redirect};
 use crate::serving::forwarded_headers::{
-    ClientConnection, TrustedProxies, client_address, is_forwarded_with_tls, remove_connection_headers,
-    requested_upgrade, set_forwarded_headers,
+    ClientConnection, TrustedProxies, is_forwarded_with_tls, remove_connection_headers, requested_upgrade,
+    set_forwarded_headers,
 };
 use crate::serving::host_resolver::HostResolver;
 use crate::serving::message_body::ResponseBody;
@@ -134,10 +134,11 @@ impl RequestHandler {
     pub async fn handle_request(
         &self,
         connection: ClientConnection,
+        client: IpAddr,
         mut request: Request<ClientBody>,
         transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
-        let routed = match self.find_route(connection, &mut request) {
+        let routed = match self.find_route(connection, client, &mut request) {
             Ok(routed) => routed,
             Err(response) => return *response,
         };
@@ -170,6 +171,7 @@ impl RequestHandler {
     fn find_route(
         &self,
         connection: ClientConnection,
+        client: IpAddr,
         request: &mut Request<ClientBody>,
     ) -> Result<RoutedRequest, EarlyResponse> {
         if request.method() == Method::CONNECT {
@@ -195,7 +197,6 @@ impl RequestHandler {
         {
             return Err(Box::new(challenge_response(answer)));
         }
-        let client = client_address(&connection, request.headers(), &self.trusted_proxies);
         let facts = RequestFacts {
             path: &path,
             query: uri.query(),

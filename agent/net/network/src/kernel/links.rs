@@ -116,6 +116,14 @@ pub(crate) async fn delete_link(handle: &Handle, index: u32) -> Result<(), Netwo
         .with_context(|| format!("delete interface {index}"))
 }
 
+/// It is not an error if the interface does not exist.
+pub(crate) async fn delete_link_by_name(handle: &Handle, name: &str) -> Result<(), NetworkError> {
+    match find_link(handle, name).await? {
+        Some(link) => delete_link(handle, link.header.index).await,
+        None => Ok(()),
+    }
+}
+
 pub(crate) fn link_kind(link: &LinkMessage) -> Option<&InfoKind> {
     link_infos(link).find_map(|info| match info {
         LinkInfo::Kind(kind) => Some(kind),
@@ -177,6 +185,10 @@ pub(crate) async fn bring_link_up(
         change = change.address(mac_address.to_vec());
     }
     handle.link().set(change.build()).execute().await
+}
+
+pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> Result<(), rtnetlink::Error> {
+    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await
 }
 
 pub(crate) async fn bring_loopback_up(handle: &Handle) -> Result<(), NetworkError> {
@@ -355,8 +367,7 @@ pub(crate) async fn configure_namespace_interface(
 ) -> Result<(), NetworkError> {
     bring_loopback_up(handle).await?;
     let index = get_link(handle, name).await?.header.index;
-    let change = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(change).execute().await.with_context(|| format!("bring {name} up"))?;
+    set_link_up(handle, index).await.with_context(|| format!("bring {name} up"))?;
     set_only_address(handle, index, address, prefix_len).await?;
     routes::set_default_route(handle, routes::MAIN_TABLE, gateway.into(), index).await
 }

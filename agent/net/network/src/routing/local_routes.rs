@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::error::NetlinkContext;
 use crate::kernel::links;
@@ -45,12 +45,7 @@ async fn is_routed_to(handle: &Handle, range: Ipv4Net, index: u32) -> Result<boo
 
 async fn reconnect_link(handle: &Handle, index: u32, address: Ipv4Net) -> Result<(), NetworkError> {
     let describe = || format!("restore the route to {}", address.trunc());
-    handle
-        .link()
-        .set(LinkUnspec::new_with_index(index).up().build())
-        .execute()
-        .await
-        .with_context(describe)?;
+    links::set_link_up(handle, index).await.with_context(describe)?;
     links::add_address(handle, index, address.addr().into(), address.prefix_len()).await?;
     // The kernel removes this route with the address, as it removes its own route.
     let route = RouteMessageBuilder::<Ipv4Addr>::new()

@@ -8,6 +8,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use resources::rules::pod_gateways::ipv4_pod_gateway;
 
 use crate::filtering::tunnel_guard::{ClusterBoundary, GuardRules};
+use crate::kernel::links;
 use crate::routing::paths::{self, NodeInterfaces, NodePath};
 use crate::routing::routes::{self, NextHop};
 use crate::routing::vxlan::{self, POD_TUNNEL, TunnelEndpoints, TunnelUnderlay};
@@ -294,7 +295,7 @@ pub(crate) async fn apply_peers(network: &NodeNetwork, peer_set: &PeerSet) -> Re
             Err(error) => EncryptionState::Unavailable(sys::format_error_chain(&error)),
         }
     } else {
-        wireguard::remove_wireguard_device(handle).await?;
+        links::delete_link_by_name(handle, links::WIREGUARD_INTERFACE).await?;
         EncryptionState::Off
     });
     route_result
@@ -321,7 +322,7 @@ async fn route_without_encryption(
     if !peers.iter().any(|(peer, path)| needs_tunnel(config, peer, path)) {
         let plan = plan_peer_routes(config, peers, None);
         let route_result = routes::reconcile_node_routes(handle, &plan.routes).await;
-        vxlan::remove_vxlan_device(handle, POD_TUNNEL).await?;
+        links::delete_link_by_name(handle, POD_TUNNEL.name).await?;
         return route_result;
     }
     let mtu = network.bridge.pod_mtu();
@@ -353,7 +354,7 @@ async fn route_with_encryption(
         Ok(device) => EncryptionState::On(device.public_key),
         Err(error) => EncryptionState::Failed(sys::format_error_chain(&error)),
     });
-    vxlan::remove_vxlan_device(handle, POD_TUNNEL).await.and(route_result)
+    links::delete_link_by_name(handle, POD_TUNNEL.name).await.and(route_result)
 }
 
 fn describe_connection(

@@ -118,13 +118,6 @@ fn has_vxlan_config(
             .all(|attribute| data.contains(&attribute))
 }
 
-pub(crate) async fn remove_vxlan_device(handle: &Handle, device: VxlanDevice) -> Result<(), NetworkError> {
-    match links::find_link(handle, device.name).await? {
-        Some(link) => links::delete_link(handle, link.header.index).await,
-        None => Ok(()),
-    }
-}
-
 /// Makes `endpoints` the only tunnel endpoints of the VXLAN device.
 pub(crate) async fn reconcile_tunnel_endpoints(
     handle: &Handle,

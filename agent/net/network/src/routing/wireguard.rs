@@ -91,13 +91,6 @@ pub(crate) async fn ensure_wireguard_device(
     Ok(WireGuardDevice { index, public_key })
 }
 
-pub(crate) async fn remove_wireguard_device(handle: &Handle) -> Result<(), NetworkError> {
-    match links::find_link(handle, WIREGUARD_INTERFACE).await? {
-        Some(link) => links::delete_link(handle, link.header.index).await,
-        None => Ok(()),
-    }
-}
-
 /// Returns the peers that have completed a handshake, for which packets have passed in both directions.
 pub(crate) async fn read_answering_peers() -> io::Result<BTreeSet<WireGuardKey>> {
     sys::run_blocking(|| {

@@ -53,7 +53,7 @@ pub(crate) async fn update_client_tunnel(
     let has_same_version = |peer: &&PeerNode| peer.address.is_ipv4() == config.node_ip.is_ipv4();
     let peers: Vec<PeerNode> = peers.iter().filter(has_same_version).cloned().collect();
     if peers.is_empty() {
-        vxlan::remove_vxlan_device(handle, CLIENT_TUNNEL).await?;
+        links::delete_link_by_name(handle, CLIENT_TUNNEL.name).await?;
         return rules.update(handle, peers).await;
     }
     let local_address = underlay.endpoint(config.node_ip, config.pod_gateway());

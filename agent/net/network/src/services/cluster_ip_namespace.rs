@@ -64,10 +64,7 @@ impl ClusterIpNamespace {
         while is_namespace(path) {
             umount2(path, MntFlags::MNT_DETACH).map_err(|errno| unmount_error(errno.into()))?;
         }
-        match std::fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(unmount_error(error)),
-            _ => Ok(()),
-        }
+        sys::ignore_missing(std::fs::remove_file(path)).map(drop).map_err(unmount_error)
     }
 
     /// Creates an empty namespace. No packets reach it before [`ClusterIpNamespace::connect_service_cidr`].
@@ -92,13 +89,7 @@ impl ClusterIpNamespace {
             Some(index) => index,
             None => self.create_veth_pair(handle).await?,
         };
-        let change = LinkUnspec::new_with_index(index).up().build();
-        handle
-            .link()
-            .set(change)
-            .execute()
-            .await
-            .with_context(|| format!("bring {NODE_SIDE_INTERFACE} up"))?;
+        links::set_link_up(handle, index).await.with_context(|| format!("bring {NODE_SIDE_INTERFACE} up"))?;
         links::set_only_address(handle, index, NODE_SIDE_ADDRESS, VETH_PREFIX_LEN).await?;
         self.0
             .run_inside(move |handle| async move { configure_service_side(&handle, service_cidr).await })

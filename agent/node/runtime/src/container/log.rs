@@ -87,13 +87,10 @@ pub fn rotated_logs(log: &Path) -> Vec<PathBuf> {
         return Vec::new();
     };
     let prefix = format!("{name}.");
-    let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_rotated = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix))
     };
-    let mut files: Vec<PathBuf> = files.filter(is_rotated).collect();
-    files.sort();
-    files
+    sys::list_directory(directory).into_iter().filter(is_rotated).collect()
 }
 
 fn open_log_file(path: &Path) -> io::Result<File> {

@@ -296,7 +296,7 @@ impl CombinedSettings {
 pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<HardwareSettings> {
     let mut parsed_settings = parse_settings(text, root);
     // A problem without a field is a syntax error, which can hide any line.
-    let is_relevant = |field: &str| ["", "hardware"].contains(&field.split('.').next().unwrap_or_default());
+    let is_relevant = |field: &str| ["", "hardware"].contains(&mistakes::top_level_key(field));
     parsed_settings.problems.retain(|problem| is_relevant(&problem.field));
     if !parsed_settings.problems.is_empty() {
         bail!("{}\nNothing was changed.", format_problems(SETTINGS_FILE, &parsed_settings));

@@ -7,6 +7,7 @@ use ingress_server::routing::namespaced_name::NamespacedName;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, ResourceExt};
+use resources::encoding::yaml::remove_null_fields;
 use resources::rules::ingress_classes::{
     AdoptedClass, CROSS_NAMESPACE_ANNOTATION, INGRESS_CLASS_ANNOTATION, IngressOwner, is_class_of_nodes,
 };
@@ -257,23 +258,12 @@ pub(crate) enum TraefikError {
 /// `subject` names the fields in the error.
 pub(super) fn parse_fields<T: DeserializeOwned>(fields: &Value, subject: &str) -> Result<T, TraefikError> {
     let mut fields = if fields.is_null() { Value::Object(Default::default()) } else { fields.clone() };
-    remove_nulls(&mut fields);
+    // Templates of charts leave keys without values. With the definitions of Traefik, the API drops them.
+    remove_null_fields(&mut fields);
     serde_json::from_value(fields).map_err(|error| TraefikError::InvalidField {
         subject: subject.to_owned(),
         reason: error.to_string(),
     })
-}
-
-/// Templates of charts leave keys without values. With the definitions of Traefik, the API drops them.
-pub(crate) fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
 }
 
 /// Splits the fields that a spec does not declare into those in `harmless`, which have no effect, and an error.

@@ -2,14 +2,13 @@
 //! Imager's files are removed from the card, because they contain the Wi-Fi password.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use card_settings::{CardNodeSettings, IMAGER_FILES, ImagerSettings, import_imager_settings};
 
 use super::{apply, is_time_zone};
-use crate::host::files::{STATE_DIRECTORY, remove_file, replace_file};
+use crate::host::files::{STATE_DIRECTORY, read_if_exists, remove_file, replace_file};
 
 const IMPORTED_SETTINGS_FILE: &str = "imager.json";
 const REPORT_HEADER: &str = "The settings of Raspberry Pi Imager or cloud-init were used, except:";
@@ -49,11 +48,8 @@ pub fn import_from_card(boot: &Path, root: &Path) -> Option<ImagerSettings> {
 /// Returns the settings that an earlier boot imported.
 pub fn load_imported_settings(state: &Path) -> Result<Option<ImagerSettings>> {
     let path = state.join(IMPORTED_SETTINGS_FILE);
-    match fs::read(&path) {
-        Ok(text) => serde_json::from_slice(&text).map(Some).with_context(|| path.display().to_string()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| path.display().to_string()),
-    }
+    let Some(text) = read_if_exists(&path)? else { return Ok(None) };
+    serde_json::from_str(&text).map(Some).with_context(|| path.display().to_string())
 }
 
 pub fn save_imported_settings(state: &Path, imager_settings: &ImagerSettings) -> Result<()> {

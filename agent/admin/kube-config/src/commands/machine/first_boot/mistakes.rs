@@ -1,7 +1,7 @@
 //! Keeps a node reachable although its `bramble.toml` has mistakes. The valid hostname, SSH keys, Wi-Fi and network apply.
 //! Nothing else does, so the node takes no role with settings that its owner has not meant.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use agent_socket::{PUBLIC_FAILURE_FILE, PUBLIC_MISTAKES_FILE};
 use anyhow::Result;
@@ -60,8 +60,7 @@ fn write_public_file(root: &Path, path: &'static str, text: &str) {
 
 /// Returns the node's name. A new node gets the default name in place of the image's, which every new card shares.
 pub fn ensure_hostname(root: &Path) -> Result<Option<String>> {
-    let is_new = !root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE).exists()
-        && !node_data::is_cluster_member(root);
+    let is_new = !applied_settings_path(root).exists() && !node_data::is_cluster_member(root);
     if is_new && read_hostname(root)?.is_none_or(|name| name == IMAGE_HOSTNAME) {
         write_hostname(root, &hostname_or_default(None, &unique_suffix(root)))?;
     }
@@ -70,6 +69,10 @@ pub fn ensure_hostname(root: &Path) -> Result<Option<String>> {
 
 pub fn top_level_key(field: &str) -> &str {
     field.split('.').next().unwrap_or_default()
+}
+
+fn applied_settings_path(root: &Path) -> PathBuf {
+    root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE)
 }
 
 fn read_hostname(root: &Path) -> Result<Option<String>> {
@@ -82,7 +85,7 @@ fn write_hostname(root: &Path, name: &str) -> Result<()> {
 
 fn apply_valid_settings(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> Result<()> {
     let has_mistake = |key: &str| parsed.problems.iter().any(|problem| top_level_key(&problem.field) == key);
-    let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
+    let marker = applied_settings_path(root);
     let applied_text = read_if_exists(&marker)?;
     let CombinedSettings { card, defaults, .. } =
         CombinedSettings::load(parsed.settings.clone(), imager::import_from_card(boot, root), root)?;

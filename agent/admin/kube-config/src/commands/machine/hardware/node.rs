@@ -253,9 +253,6 @@ impl NodeHardware {
 
 /// Returns `None` if the file is missing or damaged.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("reading {}", path.display())),
-    }
+    let bytes = sys::ignore_missing(fs::read(path)).with_context(|| format!("reading {}", path.display()))?;
+    Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
 }

@@ -1,11 +1,10 @@
 //! The settings of Traefik's Middlewares, as far as they are implemented. Fields whose names begin with an underscore
 //! change nothing here, and all unknown fields are errors.
 
+use resources::encoding::yaml::remove_null_fields;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-
-use crate::translate::traefik::objects::remove_nulls;
 
 /// Why a Middleware cannot be used. The texts follow its name.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +27,7 @@ impl MiddlewareError {
 
 pub(super) fn parse_spec<T: DeserializeOwned>(settings: &Value) -> Result<T, MiddlewareError> {
     let mut settings = settings.clone();
-    remove_nulls(&mut settings);
+    remove_null_fields(&mut settings);
     Ok(serde_json::from_value(settings)?)
 }
 
