@@ -5,13 +5,13 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{
-    AdministratorAccessRequest, AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, call_agent,
-    command_as_root,
+    AdministratorAccessRequest, AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, command_as_root,
 };
 use api_client::ApiClient;
 use data_disk::DataLocks;
 
 use crate::host::systemd_service::{has_systemd, is_service_installed};
+use crate::output::progress_printer::call_agent_and_print;
 
 /// Why a request to the agent failed, with instructions for the user.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub(crate) async fn post_to_agent<C: AgentCommand>(
     socket: &Path,
     command: &C,
 ) -> Result<C::Response, AgentCommandError> {
-    Ok(call_agent(socket, command, |line| println!("{line}")).await?)
+    Ok(call_agent_and_print(socket, command, |line| println!("{line}")).await?)
 }
 
 /// Prints the progress to the standard error, for commands whose output users redirect to a file.
@@ -65,7 +65,7 @@ pub(crate) async fn fetch_from_agent<C: AgentCommand>(
     socket: &Path,
     command: &C,
 ) -> Result<C::Response, AgentCommandError> {
-    Ok(call_agent(socket, command, |line| eprintln!("{line}")).await?)
+    Ok(call_agent_and_print(socket, command, |line| eprintln!("{line}")).await?)
 }
 
 pub(crate) async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentCommandError> {

@@ -342,7 +342,7 @@ impl NamespaceRestore<'_> {
         let (progress, silent) = (self.command.progress, ProgressReporter::silent());
         progress.report("Making a backup first, so that you can undo the restore");
         let result = tokio::select! {
-            result = self.service.run_command(AutoBackupRequest::Run, &silent) => result,
+            result = self.service.with_progress(progress, self.service.run_command(AutoBackupRequest::Run, &silent)) => result,
             () = progress.client_disconnected() => bail!("the command was interrupted"),
         };
         let mut snapshots = self.service.list_for_restore(progress).await?;

@@ -175,7 +175,7 @@ impl NodeRestore<'_> {
                 restic.download_images(snapshot, sources, needs_registry),
             ))
         });
-        let (lost, images) = download.await?;
+        let (lost, images) = self.service.with_progress(self.command.progress, download).await?;
         if !lost.is_empty() || images.as_ref().is_ok_and(|images| images.has_damage) {
             source.report_damage().await?;
             self.report
