@@ -112,9 +112,11 @@ impl BackupSource<'_> {
         let (source, directory) = (snapshot.clone(), path.to_owned());
         let lost_list = self.service.sources.restored_dir(&format!("damaged-files-{}.txt", snapshot.id));
         let advice = format!("{} lists the damaged files. {}", lost_list.display(), self.repair_advice());
-        let download =
-            self.run_download(move |restic| restic.download_host_volume(&source, &directory, &lost_list));
-        let mut lost = self.service.with_progress(command.progress, download).await?;
+        let mut lost = self
+            .run_download(command.progress, move |restic| {
+                restic.download_host_volume(&source, &directory, &lost_list)
+            })
+            .await?;
         if !lost.is_empty() {
             command.progress.report(advice);
             self.report_damage().await?;

@@ -81,7 +81,7 @@ impl ImageRestore {
             command.progress.report(format!("Downloading the images of {}", snapshot.name));
             let (snapshot, sources, repositories) =
                 (snapshot.clone(), sources.clone(), self.repositories.clone());
-            let download = source.run_download(move |restic| {
+            let download = source.run_download(command.progress, move |restic| {
                 let lost = restic.download_node_files(&snapshot, &sources)?;
                 let needs_registry = (repositories.iter())
                     .any(|saved| !list_incomplete_manifests(&saved.spec, &sources.blobs_dir()).is_empty());

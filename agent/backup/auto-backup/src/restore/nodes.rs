@@ -168,14 +168,14 @@ impl NodeRestore<'_> {
         self.command.progress.report(format!("Downloading the files and images of {node}"));
         let needs_registry = !self.list_incomplete_images().await?.is_empty();
         let (source, inputs) = (self.service.own_source(), (snapshot.clone(), sources.clone()));
-        let download = source.run_download(move |restic| {
+        let download = source.run_download(self.command.progress, move |restic| {
             let (snapshot, sources) = &inputs;
             Ok((
                 restic.download_node_files(snapshot, sources)?,
                 restic.download_images(snapshot, sources, needs_registry),
             ))
         });
-        let (lost, images) = self.service.with_progress(self.command.progress, download).await?;
+        let (lost, images) = download.await?;
         if !lost.is_empty() || images.as_ref().is_ok_and(|images| images.has_damage) {
             source.report_damage().await?;
             self.report

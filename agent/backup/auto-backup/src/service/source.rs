@@ -86,7 +86,8 @@ impl BackupSource<'_> {
         };
         let node = request.node.clone();
         let request = NodeRequest::DownloadVolume(NodeDownload { target, request });
-        Ok(match self.service.ask_node(&node, request, progress).await? {
+        let download = self.service.ask_node(&node, request, progress);
+        Ok(match self.service.with_progress(progress, download).await? {
             DownloadReply::Intact(name) => (name, BackupLosses::default()),
             DownloadReply::Damaged(name, lost) => (name, lost),
         })
@@ -95,13 +96,14 @@ impl BackupSource<'_> {
     /// Runs restic on this node.
     pub(crate) async fn run_download<T: Send + 'static>(
         &self,
+        progress: &ProgressReporter,
         work: impl FnOnce(&ResticSession) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let target = match self.target_of_key() {
             Some(target) => target,
             None => self.service.request_target().await?,
         };
-        let result = self.service.run_restic(&target, work).await;
+        let result = self.service.with_progress(progress, self.service.run_restic(&target, work)).await;
         if result.as_ref().is_err_and(|error| error.cause() == FailureCause::Damaged) {
             self.report_damage().await?;
         }
