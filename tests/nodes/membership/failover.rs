@@ -56,6 +56,7 @@ fn check_deleted_node_stays_away(cluster: &TestCluster) {
     cluster.wait_for_success(other_node, &request_static_pod);
     let old_range =
         cluster.run(other_node, &format!("kubectl get node {name} -o jsonpath={{.spec.podCIDR}}"));
+    mark_node(cluster, node, other_node);
     delete_node();
     assert!(cluster.run(node, "kube-config info").contains("kube-config disable-node"));
     wait_for_other_leader(cluster, other_node, node);
@@ -71,8 +72,12 @@ fn check_deleted_node_stays_away(cluster: &TestCluster) {
     cluster.run(other_node, "kubectl delete node spare");
     cluster.wait_for_ready_nodes(other_node, 3);
     cluster.wait_for_healthy_agent(node);
+    assert_only_marks_of_name(cluster, node, other_node);
     delete_node();
     cluster.run(node, "kube-config disable-node --yes");
+    cluster.run(node, &format!("kube-config enable-worker {}", cluster.node_address(other_node)));
+    cluster.wait_for_ready_nodes(other_node, 3);
+    assert_only_marks_of_name(cluster, node, other_node);
 }
 
 fn wait_for_other_leader(cluster: &TestCluster, node: usize, old_leader: usize) {
@@ -129,8 +134,33 @@ fn check_leader_power_cut(cluster: &TestCluster, leader: usize, followers: [usiz
     writers.iter().for_each(|writer| writer.assert_no_write_is_lost(followers[1]));
 }
 
+/// Gives a node two labels and a taint that belong to its name, and others that belong to its card.
+fn mark_node(cluster: &TestCluster, node: usize, other_node: usize) {
+    cluster.run(
+        other_node,
+        &format!(
+            "set -e; kubectl label --overwrite node node{node} zigbee=yes node-role.kubernetes.io/storage=
+             kubectl taint --overwrite node node{node} quiet=yes:PreferNoSchedule node.kubernetes.io/old:PreferNoSchedule
+             kubectl label node node{node} node-restriction.kubernetes.io/old=yes feature.node.kubernetes.io/old=yes
+             kubectl label node node{node} --field-manager kubelet csi.example/old=yes; kubectl cordon node{node}"
+        ),
+    );
+}
+
+fn assert_only_marks_of_name(cluster: &TestCluster, node: usize, other_node: usize) {
+    let object = cluster.kubectl_get_on(other_node, &format!("node node{node}"));
+    let (labels, spec) = (&object["metadata"]["labels"], &object["spec"]);
+    assert!(labels["zigbee"] == "yes" && labels["node-role.kubernetes.io/storage"] == "", "{labels}");
+    assert!(
+        labels["kubernetes.io/hostname"] == format!("node{node}") && labels["kubernetes.io/arch"].is_string()
+    );
+    assert!(spec["taints"].to_string().contains("quiet") && spec["unschedulable"].is_null(), "{spec}");
+    assert!(!format!("{labels} {spec}").contains("/old"), "{labels} {spec}");
+}
+
 /// A node whose disk was wiped can join again under its old name.
 fn check_wiped_node_joins_again(cluster: &TestCluster, node: usize, other_node: usize) {
+    mark_node(cluster, node, other_node);
     cluster.run_node_actions(node, "--kill --wipe --start");
     cluster.wait_for_agent_without_role(node);
     cluster.wait_for_not_ready_node(other_node, node);
@@ -138,4 +168,5 @@ fn check_wiped_node_joins_again(cluster: &TestCluster, node: usize, other_node: 
     cluster.wait_for_ready_nodes(other_node, 3);
     cluster.wait_for_three_voters(other_node);
     cluster.wait_for_agent(node, "votes again", |info| info.voters.contains(&info.node));
+    assert_only_marks_of_name(cluster, node, other_node);
 }

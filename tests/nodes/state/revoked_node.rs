@@ -67,11 +67,35 @@ fn certificate_of_a_revoked_node_is_refused_at_each_port() {
         assert!(error.contains("added with --no-vote"), "{command}: {error}");
     }
     check_volumes_do_not_move_to_node2(&cluster);
+    check_cluster_name_does_not_lead_to_node2(&cluster);
+    cluster.run(1, "kubectl label node node2 stolen=yes && kubectl taint node node2 stolen=yes:NoSchedule");
     cluster.run(1, "kube-config revoke-node --yes node2");
     for request in &REQUESTS {
         let answer = cluster.run(2, &command(request));
         assert_eq!(answer.trim(), request.answer_to_revoked_node, "{}", request.arguments);
     }
+
+    cluster.run_node_actions(2, "--kill --wipe --start");
+    cluster.wait_for_agent_without_role(2);
+    let token = cluster.run(1, "kube-config token");
+    cluster.run(2, &format!("kube-config enable-worker {address} --token {}", token.trim()));
+    let node = format!("{:?}", cluster.wait_for_ready_node(2));
+    assert!(!node.contains("stolen"), "{node}");
+}
+
+/// The registry of node2 has no certificate for `bramble.local`. Both nodes get five questions, and answer each at once.
+fn check_cluster_name_does_not_lead_to_node2(cluster: &TestCluster) {
+    let script = r#"python3 - NODE <<'E'
+import socket, struct, sys
+p = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); p.connect((sys.argv[1], 9))
+s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(180)
+s.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(p.getsockname()[0]))
+for _ in range(5):
+    s.sendto(struct.pack('>6H', 7, 0, 1, 0, 0, 0) + b'\x07bramble\x05local\x00\0\1\0\1', ('224.0.0.251', 5353))
+    print(socket.inet_ntoa(s.recv(512)[-4:]))
+E"#;
+    let address = cluster.node_address(1);
+    assert_eq!(cluster.run("lan", &script.replace("NODE", &address)), format!("{address}\n").repeat(5));
 }
 
 fn check_volumes_do_not_move_to_node2(cluster: &TestCluster) {

@@ -19,6 +19,7 @@ mod policies;
 mod priority;
 mod request_authorizer;
 mod resource_quota;
+mod returning_nodes;
 mod runtime_class;
 mod service_account;
 mod settings_object;
@@ -29,6 +30,7 @@ pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub(crate) use default_classes::unserved_ingress_warning;
 pub(crate) use default_tolerations::preserve_default_tolerations;
 pub(crate) use mutation::MutationRequest;
+pub use returning_nodes::{replaced_node_writes, revoked_node_write};
 
 use crate::request::RequestContext;
 use crate::service_account_tokens::ServiceAccountTokens;
@@ -84,6 +86,7 @@ fn ordered_plugins(
         ("ServiceAccount", Box::new(service_account::ServiceAccountAdmission)),
         (ALWAYS, Box::new(service_account::TokenSecretAdmission(tokens))),
         ("NodeRestriction", Box::new(node_restriction::NodeRestriction)),
+        (ALWAYS, Box::new(returning_nodes::ReturningNodes)),
         ("PodSecurity", Box::new(pod_security::PodSecurity)),
         (ALWAYS, Box::new(namespace_boundary::NamespaceBoundary)),
         ("Priority", Box::new(priority::PodPriority)),

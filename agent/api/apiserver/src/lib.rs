@@ -34,7 +34,7 @@ pub use crate::http::{
     FRONT_PROXY_STORE_KEY, ForwardedScrape, KubeletConnector, ReadinessCheck, ReadinessSource,
     ResponseAbortToken, StaticTokens, StaticTokensError, relay_streams,
 };
-pub use admission::ADMISSION_PLUGINS;
+pub use admission::{ADMISSION_PLUGINS, replaced_node_writes, revoked_node_write};
 pub use authorization::User;
 pub use authorization::denied_accounts::DeniedAccount;
 pub use bootstrap::ApiBootstrapError;

@@ -84,7 +84,8 @@ async fn revoke_node(
         ensure_not_needed(member, status).await?;
     }
     let had_keys = member.as_ref().is_none_or(|member| member.vote);
-    let writes = delete_member_and_tokens(keys, member.as_ref());
+    let mut writes = delete_member_and_tokens(keys, member.as_ref());
+    writes.push(apiserver::revoked_node_write(name));
     if had_keys {
         let writes = writes.into_iter().chain([keys.mark_keys_stolen(member.as_ref())?]).collect();
         let cas = ClusterCas::load(&keys.kv)?;

@@ -274,7 +274,17 @@ impl MembershipApi {
         };
         let precondition = record.map_or(Precondition::Absent, |r| Precondition::ModRevision(r.mod_revision));
         inner.node_health.expect_first_heartbeat(&member.name);
-        self.write_record(format!("{MEMBER_KEY_PREFIX}{}", member.name), precondition, Some(&member)).await?;
+        let value = Some(serde_json::to_vec(&member).map_err(|e| internal_error(e.into()))?.into());
+        let mut writes =
+            vec![KvWrite { key: format!("{MEMBER_KEY_PREFIX}{}", member.name), precondition, value }];
+        if existing_member.is_none_or(|existing| existing.key != member.key) {
+            writes.extend(apiserver::replaced_node_writes(&*inner.kv, &member.name));
+        }
+        inner
+            .kv
+            .commit(Txn { writes })
+            .await
+            .map_err(|e| (StatusCode::SERVICE_UNAVAILABLE, e.to_string()))?;
         let mut members: Vec<ClusterMember> =
             inner.roster.get().iter().filter(|m| m.name != member.name).cloned().collect();
         members.push(member.clone());

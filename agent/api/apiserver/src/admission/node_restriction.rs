@@ -231,7 +231,7 @@ const KUBELET_SIGNERS: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 /// Labels in this domain are for administrators only, who use them to keep pods away from nodes they do not
 /// trust.
-const NODE_RESTRICTION_DOMAIN: &str = "node-restriction.kubernetes.io";
+pub(super) const NODE_RESTRICTION_DOMAIN: &str = "node-restriction.kubernetes.io";
 /// Labels in Kubernetes' own domains that a node may set, because they describe the machine.
 const ALLOWED_NODE_LABELS: [&str; 10] = [
     "kubernetes.io/hostname",
@@ -251,7 +251,7 @@ fn is_kubernetes_domain(domain: &str) -> bool {
     ["kubernetes.io", "k8s.io"].iter().any(|parent| is_same_or_subdomain(domain, parent))
 }
 
-fn is_same_or_subdomain(domain: &str, parent: &str) -> bool {
+pub(super) fn is_same_or_subdomain(domain: &str, parent: &str) -> bool {
     domain.strip_suffix(parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 

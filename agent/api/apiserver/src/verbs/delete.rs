@@ -240,7 +240,7 @@ impl ResourceVerbs {
                 old_object: Some(&object),
                 object_gvk: None,
             };
-            self.admission.validate(attributes).await?;
+            let validation_writes = self.admission.validate(attributes).await?;
             if let Some(message) = undeletable_reason(kind, name) {
                 return Err(Status::forbidden(&kind.group, &kind.plural, name, message));
             }
@@ -261,6 +261,7 @@ impl ResourceVerbs {
                 if is_removed { None } else { Some(self.storage.to_storage_version(kind, &mut next).await?) };
             let precondition = Precondition::ModRevision(record.mod_revision);
             let mut writes = vec![KvWrite { key: record.key.to_string(), precondition, value }];
+            writes.extend(validation_writes);
             if is_removed {
                 writes.extend(self.service_allocator.release(kind, &object));
             }
