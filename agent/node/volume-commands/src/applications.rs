@@ -15,7 +15,7 @@ use volume_rules::{LocalVolume, VolumeSurvey, add_related_claims};
 use super::VolumeCommand;
 use super::inventory::{ClaimedVolume, SurveyQuery, list_nodes, list_volumes, survey_nodes};
 
-async fn list_unfinished_pods(api: &ResourceApi<Pod>) -> Result<Vec<Pod>, ApiError> {
+pub(super) async fn list_unfinished_pods(api: &ResourceApi<Pod>) -> Result<Vec<Pod>, ApiError> {
     Ok(api.list(&ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed")).await?.items)
 }
 

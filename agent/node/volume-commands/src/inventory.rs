@@ -19,7 +19,7 @@ use volume_rules::{
 };
 
 /// A node may have to measure its volumes before it responds.
-const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct ClaimedVolume {
     pub claim: ClaimName,

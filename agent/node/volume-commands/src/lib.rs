@@ -6,6 +6,7 @@ mod applications;
 mod deleted;
 mod former_copies;
 mod inventory;
+mod move_targets;
 mod progress;
 mod recovery;
 mod secrets;
@@ -24,7 +25,7 @@ use resources::rules::storage::bound_volume_name;
 use serde_json::json;
 use volume_rules::{
     INITIAL_REVISION_ANNOTATION, LocalVolume, TransferKind, TransferStep, VolumeChange, VolumeTransfer,
-    choose_copy_node, initial_revision, is_ephemeral_claim,
+    initial_revision, is_ephemeral_claim,
 };
 
 pub use self::applications::delete_pods_of_claim;
@@ -138,18 +139,14 @@ impl VolumeCommand<'_> {
     }
 
     pub async fn move_own_volumes(&self) -> Result<()> {
-        let (volumes, nodes) =
-            (list_own_volumes(&self.client, &self.own_name).await?, list_nodes(&self.client).await?);
-        let copy_nodes: Vec<String> =
-            volumes.iter().filter_map(|owner| owner.volume.copy_node.clone()).collect();
-        let nodes: Vec<&Node> = nodes.iter().collect();
-        let target = choose_copy_node(&self.own_name, &nodes, &copy_nodes, |name| {
-            self.nodes_without_vote.iter().any(|node| node == name)
-        });
-        let target = target.context(
-            "no other node accepts pods and joined without --no-vote: name a node with kube-config volume move",
-        )?;
-        self.move_volumes(&volumes, target).await
+        let mut volumes = list_own_volumes(&self.client, &self.own_name).await?;
+        let targets = self.choose_move_targets(&volumes).await?;
+        while let Some(target) = volumes.first().map(|owner| &targets[&owner.volume.name]) {
+            let group =
+                Vec::from_iter(volumes.extract_if(.., |owner| targets[&owner.volume.name] == *target));
+            self.move_volumes(&group, target).await?;
+        }
+        Ok(())
     }
 
     /// The leader adds the other volumes of the same pods, and checks that these pods can run on `target`.
