@@ -312,6 +312,7 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     link_of_first_copy.run_with_progress(1, "kube-config volume verify data", copied_bytes);
     assert_complete("node2", 4);
     wait_for_new_copy(&cluster, "node1");
+    check_new_cards_take_the_copy(&cluster);
 
     cluster.run(
         1,
@@ -320,6 +321,59 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     cluster.wait_for_volumes(1, "the volume and its copy are deleted", |list| {
         list.volumes.is_empty() && list.other_data.is_empty() && list.silent_nodes.is_empty()
     });
+    check_leaving_node_spreads_its_volumes(&cluster);
+}
+
+/// Node3 had the copy when it left. The interval is longer than any wait, so only a new card causes a copy.
+fn check_new_cards_take_the_copy(cluster: &TestCluster) {
+    cluster.run(1, "kubectl annotate --overwrite pvc data bramble.io/copy-interval=1h");
+    let join = || {
+        cluster.run(3, &format!("kube-config enable-worker {}", cluster.node_address(1)));
+        cluster.wait_for_volumes(1, "node3 has the copy", |list| {
+            list.volumes[0]
+                .copy
+                .as_ref()
+                .is_some_and(|copy| copy.node == "node3" && copy.age_seconds.is_some())
+        });
+        cluster.wait_for_agent(3, "votes", |info| info.voters.contains(&info.node));
+    };
+    cluster.run_node_actions(3, "--kill --wipe --start");
+    cluster.wait_for_agent_without_role(3);
+    join();
+    cluster.run_node_actions(3, "--kill --wipe --start");
+    cluster.wait_for_agent_without_role(3);
+    cluster.wait_for_not_ready_node(1, 3);
+    join();
+}
+
+fn check_leaving_node_spreads_its_volumes(cluster: &TestCluster) {
+    cluster.run(1, "kubectl cordon node1 node2");
+    let manifest = application_manifest(&json!({}), &pod_spec(&json!(["sleep", "100000"]), 0));
+    for number in 0..4 {
+        let name = format!("app{number}");
+        cluster.run(
+            1,
+            &format!("kubectl create namespace {name} && kubectl -n {name} apply -f - <<'E'\n{manifest}\nE"),
+        );
+    }
+    cluster
+        .api::<Pod>()
+        .in_all_namespaces()
+        .with_labels("app=app")
+        .wait_for_list("four are ready", |pods| pods.iter().filter(|pod| is_pod_ready(pod)).count() == 4);
+    cluster.run(1, "kubectl uncordon node1 node2");
+    cluster.api::<Node>().wait_for_list("none has a taint", |nodes| {
+        nodes.iter().flat_map(|node| &node.spec).all(|spec| spec.taints.iter().all(Vec::is_empty))
+    });
+    let output = cluster.run(3, "kube-config disable-node --yes");
+    assert_eq!(
+        ["/data to node1", "/data to node2"].map(|end| output
+            .lines()
+            .filter(|line| line.starts_with("Moved") && line.ends_with(end))
+            .count()),
+        [2, 2],
+        "{output}"
+    );
 }
 
 #[test]

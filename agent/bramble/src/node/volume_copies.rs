@@ -18,6 +18,17 @@ impl VolumePeers for MemberConnector {
     async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>> {
         Ok(Box::new(self.0.open_stream(node, NodeStreamKind::Volumes).await.map_err(io::Error::other)?))
     }
+
+    async fn wait_for_new_card(&self, node: &str) {
+        let (mut members, old_key) =
+            (self.0.roster.subscribe(), self.0.roster.find_by_name(node).map(|member| member.key));
+        // The roster has the sender, so this cannot fail.
+        let _ = members
+            .wait_for(|all| {
+                all.iter().any(|member| member.name == node && Some(&member.key) != old_key.as_ref())
+            })
+            .await;
+    }
 }
 
 /// Returns the connections of the nodes that send copies.

@@ -288,7 +288,16 @@ impl VolumeCopyService {
                 recorder.record(ApiEvent::warning("kubelet", &claim, "VolumeResizeFailed", message));
             }
         }
-        tokio::join!(self.copy_regularly(&volume, claim, recorder), self.watch_growth(&volume));
+        // A new card has no copy, so it must not wait for the end of the interval.
+        let copy = async {
+            loop {
+                tokio::select! {
+                    () = self.copy_regularly(&volume, claim.clone(), recorder.clone()) => return,
+                    () = self.peers.wait_for_new_card(volume.copy_node.as_deref().unwrap_or_default()) => {}
+                }
+            }
+        };
+        tokio::join!(copy, self.watch_growth(&volume));
     }
 
     fn handle_deleted_volume(self: &Arc<Self>, name: String, object: PersistentVolume) {

@@ -45,6 +45,11 @@ pub struct PeerConnection {
 pub trait VolumePeers: Send + Sync {
     /// Opens a connection on which both nodes have authenticated.
     async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>>;
+
+    /// Waits until another card has joined under the name of this node.
+    async fn wait_for_new_card(&self, _node: &str) {
+        std::future::pending().await
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

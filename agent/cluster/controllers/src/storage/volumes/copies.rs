@@ -28,6 +28,8 @@ use crate::nodes::conditions::ready_condition;
 
 /// A default copy goes to another node when its node has not been ready for this long. An update takes less.
 const COPY_NODE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The node that has kept the copy until it left or stayed off. The copy goes back when a node of that name accepts pods.
+const FORMER_COPY_NODE_ANNOTATION: &str = "bramble.io/former-copy-node";
 
 pub(crate) static VOLUME_COPY_CONTROLLER: Controller = Controller {
     name: COMPONENT,
@@ -176,7 +178,14 @@ fn apply_settings(
     settings: &VolumeSettings,
     cx: &ReconcileContext<'_>,
 ) -> Option<ApiWrite> {
-    let copy_node = settings.copy_interval.and_then(|_| select_copy_node(volume, settings, cx));
+    let former_node = object.annotations().get(FORMER_COPY_NODE_ANNOTATION);
+    let copy_node = settings.copy_interval.and_then(|_| select_copy_node(volume, former_node, settings, cx));
+    let former_node =
+        find_former_copy_node(volume, copy_node.as_ref(), cx).or(former_node.cloned()).filter(|node| {
+            settings.copy_node.is_none()
+                && copy_node.as_ref().is_some_and(|current| current != node)
+                && *node != volume.placement.node
+        });
     let format = |time: Option<Duration>| time.map(|time| format!("{}s", time.as_secs_f64()));
     let (own_interval, default_interval) = match settings.uses_default_interval {
         true => (None, format(settings.copy_interval).filter(|_| copy_node.is_some())),
@@ -186,6 +195,7 @@ fn apply_settings(
         (COPY_INTERVAL_ANNOTATION, own_interval),
         (DEFAULT_COPY_INTERVAL_ANNOTATION, default_interval),
         (COPY_NODE_ANNOTATION, copy_node),
+        (FORMER_COPY_NODE_ANNOTATION, former_node),
         (RECOVER_AFTER_ANNOTATION, format(settings.recover_after)),
     ];
     let has_changed =
@@ -214,9 +224,27 @@ fn time_until_new_copy_node(volume: &LocalVolume, cx: &ReconcileContext<'_>) -> 
     Some(COPY_NODE_TIMEOUT.saturating_sub(time_off.try_into().unwrap_or_default()))
 }
 
+/// Returns the absent node that `new_node` replaces. A first copy follows the other copies of its node, because a pod needs
+/// its volumes together.
+fn find_former_copy_node(
+    volume: &LocalVolume,
+    new_node: Option<&String>,
+    cx: &ReconcileContext<'_>,
+) -> Option<String> {
+    let Some(old_node) = &volume.copy_node else {
+        return cx.cluster.persistent_volumes.all().find_map(|object| {
+            let former_node = object.annotations().get(FORMER_COPY_NODE_ANNOTATION)?;
+            (LocalVolume::parse(object)?.placement.node == volume.placement.node).then(|| former_node.clone())
+        });
+    };
+    (Some(old_node) != new_node && !cx.cluster.nodes.get("", old_node).is_some_and(is_node_ready))
+        .then(|| old_node.clone())
+}
+
 /// A node that is only switched off keeps a requested copy, because another node would need a complete copy.
 fn select_copy_node(
     volume: &LocalVolume,
+    former_node: Option<&String>,
     settings: &VolumeSettings,
     cx: &ReconcileContext<'_>,
 ) -> Option<String> {
@@ -226,7 +254,13 @@ fn select_copy_node(
     let working_node =
         current_node.clone().filter(|node| !cx.cluster.nodes.get("", node).is_some_and(has_failed_disk));
     let working_node = working_node.filter(|_| time_until_new_copy_node(volume, cx) != Some(Duration::ZERO));
-    if let Some(node) = settings.copy_node.iter().chain(working_node).find(|node| *node != own_node) {
+    let returned_node = former_node.filter(|name| {
+        let nodes = Vec::from_iter(cx.cluster.nodes.get("", name));
+        choose_copy_node(own_node, &nodes, &[], &*cx.config.joined_without_vote.0).is_some()
+    });
+    if let Some(node) =
+        settings.copy_node.iter().chain(returned_node).chain(working_node).find(|node| *node != own_node)
+    {
         return Some(node.clone());
     }
     let volumes = cx.cluster.persistent_volumes.all().filter_map(LocalVolume::parse);

@@ -151,6 +151,24 @@ fn default_copy_leaves_a_node_that_stays_off() {
 }
 
 #[test]
+fn copies_return_together_to_a_new_card_with_the_name_of_their_node() {
+    let mut sim = cluster_with_volume(&["a", "b", "c"], &json!({}), None);
+    let copy_nodes = |sim: &mut SimulatedApi| {
+        String::from_iter(settle_all(sim).into_iter().filter_map(|volume| volume.copy_node))
+    };
+    assert_eq!(copy_nodes(&mut sim), "b");
+    let node = sim.all::<Node>().remove(1);
+    sim.execute(vec![ApiWrite::delete(TargetObject::from_object(&node))]).1.unwrap();
+    assert_eq!(copy_nodes(&mut sim), "c");
+    add_volume(&mut sim, "later", "pvc-2", &json!({}), None);
+    sim.add::<Node>(json!({"metadata": {"name": "b"}}));
+    assert_eq!(copy_nodes(&mut sim), "cc", "the new card is not ready yet");
+    sim.edit::<Node>("", "b", |object| object["status"] = json!(node.status));
+    assert_eq!(copy_nodes(&mut sim), "bb");
+    assert!(!read_volume(&sim).annotations().contains_key(FORMER_COPY_NODE_ANNOTATION));
+}
+
+#[test]
 fn annotations_do_not_make_an_old_volume_look_new() {
     let mut sim = cluster_with_volume(&["a", "b"], &json!({COPY_INTERVAL_ANNOTATION: "1m"}), None);
     let revision = initial_revision(&read_volume(&sim));
