@@ -14,6 +14,7 @@ drills! {
 
     #[ignore = "slow: hack/test --release"]
     fn unavailable_nodes() { DrillCluster::start("drill-nodes", "--nodes 2") } run_in_turn {
+        replicas_on_one_node => [ReplicasShareNode],
         forgotten_drain => [NodeCordoned],
         unplugged_cable => [NodeLost],
         removed_node => [NodeLost],
@@ -71,6 +72,21 @@ fn majority_without_power(drill: &mut DrillRun<'_>) {
     drill.node_actions(3, "--kill --start");
     // The message about the leader says that the API works again, which is before the pods have started.
     drill.repair_risk();
+}
+
+fn replicas_on_one_node(drill: &mut DrillRun<'_>) {
+    drill.run("kubectl cordon node2");
+    drill.deploy(Application::default());
+    drill.run(
+        "kubectl scale deployment app --replicas=2; kubectl rollout status deployment app --timeout=180s",
+    );
+    drill.run("kubectl uncordon node2");
+    drill.repair_risk();
+    let nodes = "kubectl get pods -o jsonpath={.items[*].spec.nodeName}";
+    drill.cluster.wait_until("both nodes have a replica", |_| {
+        let names = drill.run(nodes);
+        (names.contains("node1") && names.contains("node2")).then_some(())
+    });
 }
 
 fn forgotten_drain(drill: &mut DrillRun<'_>) {

@@ -85,6 +85,7 @@ problem_kinds! {
     PodsFail = "PodsFail", Down, COMMAND;
     Suspended = "Suspended", Advice, COMMAND;
     NoMatchingNode = "NoMatchingNode", Advice, NO_COMMAND;
+    ReplicasShareNode = "ReplicasShareNode", Advice, COMMAND;
     FailedCreate = "FailedCreate", Down, NO_COMMAND;
     StaysTerminating = "StaysTerminating", AtRisk, NO_COMMAND;
     WebhookFails = "WebhookFails", Down, NO_COMMAND;

@@ -78,6 +78,7 @@ static CONTROLLERS: &[&Controller] = &[
     &storage::ephemeral_volumes::EPHEMERAL_VOLUME_CONTROLLER,
     &workloads::disruption::DISRUPTION_CONTROLLER,
     &workloads::disruption::STALE_DISRUPTION_TARGET_CONTROLLER,
+    &workloads::replica_spread::REPLICA_SPREAD_CONTROLLER,
     &access::resource_quota::RESOURCE_QUOTA_CONTROLLER,
     &access::namespace_defaults::NAMESPACE_DEFAULTS_CONTROLLER,
     &access::service_account_tokens::SERVICE_ACCOUNT_TOKEN_CONTROLLER,

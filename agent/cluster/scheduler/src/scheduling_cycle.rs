@@ -9,7 +9,7 @@ use crate::cache::scheduler_cache::{NamespacedName, SchedulerCache};
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 use crate::rules::filter::{PodInfo, filter_node};
 use crate::rules::pod_volumes::PodVolumes;
-use crate::rules::score::score_nodes;
+use crate::rules::score::select_best_nodes;
 
 /// The pod fits on no node. The text is upstream's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,14 +96,7 @@ pub(crate) fn schedule_pod(
     if let [only_node] = feasible_nodes[..] {
         return Ok(only_node.name.clone());
     }
-    let scores = score_nodes(&pod_info, &feasible_nodes, snapshot);
-    let best_score = scores.iter().max().copied().unwrap_or(0);
-    let best_nodes: Vec<&NodeInfo> = feasible_nodes
-        .into_iter()
-        .zip(scores)
-        .filter(|(_, score)| *score == best_score)
-        .map(|(node, _)| node)
-        .collect();
+    let best_nodes = select_best_nodes(&pod_info, feasible_nodes, snapshot);
     Ok(best_nodes[rng.random_range(0..best_nodes.len())].name.clone())
 }
 

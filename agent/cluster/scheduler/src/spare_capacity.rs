@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 use crate::preemption::{can_preempt, is_preemptable, pod_priority};
 use crate::rules::filter::{PodInfo, filter_node};
+use crate::rules::score::select_best_nodes;
 
 /// The nodes of a cluster with the pods that run on them.
 pub struct SpareCapacity(ClusterSnapshot);
@@ -41,6 +42,17 @@ impl SpareCapacity {
         };
         let mut candidates = self.0.nodes.iter().filter(|node| nodes.contains(&node.name.as_str()));
         candidates.any(|node| fits(node) || (can_preempt(pod) && fits_after_preemption(node)))
+    }
+
+    /// Returns the nodes among which the scheduler would draw, without a preemption and regardless of the pod's volumes.
+    pub fn list_best_nodes(&self, pod: &Pod) -> Vec<&str> {
+        let pod_info = PodInfo::new(pod, &self.0);
+        let nodes =
+            self.0.nodes.iter().map(Arc::as_ref).filter(|node| filter_node(&pod_info, node).is_empty());
+        select_best_nodes(&pod_info, nodes.collect(), &self.0)
+            .into_iter()
+            .map(|node| node.name.as_str())
+            .collect()
     }
 
     /// Counts a pod as running on a node.

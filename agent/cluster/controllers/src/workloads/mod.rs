@@ -7,5 +7,6 @@ pub(crate) mod deployment;
 pub(crate) mod disruption;
 pub(crate) mod job;
 pub(crate) mod replica_set;
+pub(crate) mod replica_spread;
 pub(crate) mod shared;
 pub(crate) mod stateful_set;

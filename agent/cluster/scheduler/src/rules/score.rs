@@ -24,6 +24,17 @@ const MIN_IMAGE_BYTES: i64 = 23 << 20;
 /// A node gets the full score if it has images of this size for each container.
 const MAX_IMAGE_BYTES: i64 = 1000 << 20;
 
+/// Returns the nodes with the highest score.
+pub(crate) fn select_best_nodes<'a>(
+    pod_info: &PodInfo<'_>,
+    nodes: Vec<&'a NodeInfo>,
+    snapshot: &ClusterSnapshot,
+) -> Vec<&'a NodeInfo> {
+    let scores = score_nodes(pod_info, &nodes, snapshot);
+    let best_score = scores.iter().max().copied().unwrap_or(0);
+    nodes.into_iter().zip(scores).filter(|(_, score)| *score == best_score).map(|(node, _)| node).collect()
+}
+
 /// Returns a score for each node: a weighted sum of parts, each from 0 to 100.
 pub(crate) fn score_nodes(
     pod_info: &PodInfo<'_>,

@@ -41,7 +41,8 @@ impl<'a> ReplacementFinder<'a> {
         node.inspect(|node| self.assume_pod(p, node)).is_some()
     }
 
-    fn list_candidates(&self, p: &Pod) -> Vec<&'a str> {
+    /// Returns the other working nodes on which a replacement would find the pod's volumes.
+    pub(crate) fn list_candidates(&self, p: &Pod) -> Vec<&'a str> {
         let cluster = self.cx.cluster;
         let is_leftover = pod::is_pod_finished(p) && p.metadata.deletion_timestamp.is_none();
         if is_leftover || !is_replaced_by_controller(p, None, cluster) {
