@@ -1,5 +1,6 @@
 //! The image registry of the cluster, used with skopeo, and the exchange of layers between nodes.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 
 use api_client::pod::is_pod_ready;
@@ -72,12 +73,13 @@ fn enable_registry(cluster: &TestCluster) -> String {
         cluster.wait_for_stdout(node, version_request, "401");
         // The node may have had a certificate without the registry's names.
         let address = cluster.node_address(node);
-        let line = format!(
-            "curl -sf --cacert /var/lib/bramble/pki/ca.crt --resolve node{node}.local:5000:{address} \
-             https://node{node}.local:5000/v2/_catalog"
-        );
-        let catalog = cluster.wait_for_success(node, &line);
-        assert!(catalog.contains("repositories"), "{catalog}");
+        for host in [format!("node{node}.local:5000"), "bramble.local:5000".to_owned()] {
+            let line = format!(
+                "curl -sf --cacert /var/lib/bramble/pki/ca.crt --resolve {host}:{address} https://{host}/v2/_catalog"
+            );
+            let catalog = cluster.wait_for_success(node, &line);
+            assert!(catalog.contains("repositories"), "{catalog}");
+        }
     }
     cluster.api::<ServiceAccount>().in_namespace("kube-system").wait_for("registry-push", "exists", |_| true);
     cluster.run(1, "kubectl -n kube-system create token registry-push").trim().to_owned()
@@ -103,6 +105,63 @@ fn check_plain_http(cluster: &TestCluster, address: &str) {
         assert!(!response.to_lowercase().contains("www-authenticate"), "{path}: {response}");
     }
     cluster.run("lan", &format!("skopeo inspect --raw --tls-verify=false docker://{address}:5000/web:1"));
+}
+
+/// Without a cluster address, `bramble.local` can lead each request of one upload to another node.
+fn check_upload_through_all_nodes(cluster: &TestCluster, token: &str) {
+    let send = |node: usize, arguments: &str, path: &str| {
+        let line = format!(
+            "curl -sSf -u token:{token} --cacert /var/lib/bramble/pki/ca.crt -w '%header{{location}}' {arguments} \
+             --resolve bramble.local:5000:{} 'https://bramble.local:5000{path}'",
+            cluster.node_address(node)
+        );
+        cluster.run(1, &line)
+    };
+    let digest = format!("sha256:{}", cluster.run(1, "printf abcd | sha256sum | cut -c1-64").trim());
+    let upload = send(1, "-X POST", "/v2/web/blobs/uploads/");
+    let upload = send(2, "-X PATCH -H 'Content-Range: 0-1' -d ab", &upload);
+    let blob = send(3, "-X PUT -d cd", &format!("{upload}?digest={digest}"));
+    assert_eq!(send(2, "", &blob), "abcd");
+}
+
+fn list_blobs(cluster: &TestCluster, node: usize) -> BTreeSet<String> {
+    cluster
+        .try_run(node, "ls /var/lib/bramble/registry/blobs/sha256")
+        .stdout
+        .lines()
+        .map(str::to_owned)
+        .collect()
+}
+
+/// The card of node1 is dead. After its replacement, node2 leaves, and node3 is the last of the original cards.
+fn check_images_and_names_outlive_their_nodes(cluster: &TestCluster, image_blobs: &BTreeSet<String>) {
+    let wait_for_two_copies = |nodes: &[usize]| {
+        cluster.wait_until_ok("each blob is on two nodes", |cluster| {
+            let stored = Vec::from_iter(nodes.iter().map(|node| list_blobs(cluster, *node)));
+            let has_copy = |blob: &String| stored.iter().filter(|blobs| blobs.contains(blob)).count() >= 2;
+            image_blobs.iter().all(has_copy).then_some(()).ok_or_else(|| format!("{stored:#?}"))
+        })
+    };
+    cluster.run_node_actions(1, "--wipe --start");
+    cluster.wait_for_agent_without_role(1);
+    cluster.wait_for_not_ready_node(3, 1);
+    cluster.run(1, &format!("kube-config enable-worker {}", cluster.node_address(3)));
+    wait_for_two_copies(&[1, 2, 3]);
+    cluster.wait_for_agent(1, "votes", |info| info.voters.contains(&info.node));
+    cluster.wait_for_three_voters(3);
+    let old_address = cluster.node_address(2);
+    cluster.run(2, "kube-config disable-node --yes --skip-drain");
+    wait_for_two_copies(&[1, 3]);
+
+    // The names survive the deletion of the settings.
+    cluster.run(3, "kube-config disable-addon --yes registry && kube-config enable-addon registry");
+    let settings = r#"{"data": {"aliases": "old.example:5000"}}"#;
+    cluster.run(3, &format!("kubectl -n kube-system patch configmap bramble-registry -p '{settings}'"));
+    for (number, host) in
+        ["node2.local", &old_address, "old.example", "bramble.local"].into_iter().enumerate()
+    {
+        run_pod(cluster, 3, &format!("later{number}"), 1, &format!("{host}:5000/team/spare"));
+    }
 }
 
 #[test]
@@ -135,6 +194,9 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     skopeo.with_client_certificate(|| {
         cluster.run("lan", &push_without_token);
     });
+    let image_blobs = list_blobs(&cluster, 1);
+    assert!(image_blobs.len() >= 6, "{image_blobs:?}");
+    check_upload_through_all_nodes(&cluster, &token);
     // All nodes have the image.
     let image = format!("{}:5000/web:1", cluster.node_address(3));
     let inspect_command = skopeo.image_command("inspect --raw", &image, &token);
@@ -160,6 +222,7 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     // Node 1 received the images, and its card is lost.
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
+    cluster.copy_kubeconfig_to(3);
     cluster.run_node_actions(1, "--kill");
     for node in [2, 3] {
         cluster.wait_for_agent(node, "has a new leader", |info| {
@@ -170,7 +233,9 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     for node in [2, 3] {
         run_pod(&cluster, 2, &format!("spare{node}"), node, "node1.local:5000/team/spare");
     }
+    check_images_and_names_outlive_their_nodes(&cluster, &image_blobs);
 
+    cluster.wait_for_success("lan", &inspect_command);
     cluster.run("lan", &skopeo.image_command("delete", &image, &token));
     let error = cluster.expect_failure("lan", &inspect_command);
     assert!(error.contains("repository web does not exist"), "{error}");

@@ -1,8 +1,7 @@
 //! Connects this node's images with the cluster: layers come from other nodes before the internet is used,
 //! and the cluster's registry runs on this node while it is enabled.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +17,10 @@ use bramble_control_plane::peers::image_node_stream::{ImageNodeTransport, serve_
 use bramble_control_plane::peers::member_client::MemberClient;
 use bramble_control_plane::peers::member_stream::MemberStreamHandlers;
 use cluster::member_roster::MemberRoster;
-use cluster::members::ClusterMember;
 use registry::{
     BlobStore, ImageRegistry, NodeContent, PeerLayers, REGISTRY_PORT, RegistryConnection, RegistrySettings,
-    RegistryUser, follow_registry_settings, node_blob_router, registry_router,
+    RegistryUser, follow_registry_settings, forwarded_upload_router, list_registry_hosts, node_blob_router,
+    registry_router,
 };
 use resources::rules::floating_addresses::FloatingAddressSettings;
 use runtime::{ClusterRegistry, ImageSharing, RegistryAuth};
@@ -87,8 +86,7 @@ impl ClusterImages {
         };
         let transport = Arc::new(ImageNodeTransport::new(self.members.clone()));
         let content = NodeContent::new(blobs.clone(), self.sharing.clone());
-        serve_image_streams(&self.stream_handlers, node_blob_router(content.clone()));
-        let layers = PeerLayers::new(self.members.own_name.clone(), content, transport.clone());
+        let layers = PeerLayers::new(self.members.own_name.clone(), content.clone(), transport.clone());
         let _connection = self.sharing.connect(Arc::new(layers));
 
         let settings = watch::Sender::new(RegistrySettings::default());
@@ -100,6 +98,8 @@ impl ClusterImages {
             settings.subscribe(),
             &runtime_password,
         ));
+        let router = node_blob_router(content).merge(forwarded_upload_router(registry.clone()));
+        serve_image_streams(&self.stream_handlers, router);
         tokio::join!(
             self.sharing.layers.delete_expired_layers(),
             follow_registry_settings(self.client.clone(), &settings),
@@ -187,9 +187,12 @@ impl ClusterImages {
         loop {
             let cluster_address =
                 settings.borrow_and_update().as_ref().and_then(|settings| settings.cluster_address);
-            let mut hosts = registry_hosts(&members.borrow_and_update(), cluster_address, &self.domain);
-            let aliases = registry_settings.borrow_and_update().aliases.clone();
-            hosts.extend(aliases.iter().map(|host| format!("{host}:{REGISTRY_PORT}")));
+            let hosts = list_registry_hosts(
+                &registry_settings.borrow_and_update(),
+                &members.borrow_and_update(),
+                cluster_address,
+                &self.domain,
+            );
             self.sharing.set_cluster_registry(Some(ClusterRegistry {
                 hosts,
                 address: SocketAddr::from(([127, 0, 0, 1], REGISTRY_PORT)),
@@ -205,39 +208,6 @@ impl ClusterImages {
     }
 }
 
-/// The names of the registry in image references, with its port.
-fn registry_hosts(
-    members: &[ClusterMember],
-    cluster_address: Option<IpAddr>,
-    domain: &str,
-) -> BTreeSet<String> {
-    let common_names = [
-        "localhost",
-        "127.0.0.1",
-        "[::1]",
-        "bramble.local",
-        "registry.kube-system",
-        "registry.kube-system.svc",
-    ];
-    let node_names =
-        members.iter().flat_map(|member| [member.name.clone(), format!("{}.local", member.name)]);
-    let addresses =
-        members.iter().flat_map(|member| &member.addresses).chain(&cluster_address).map(|address| {
-            match address {
-                IpAddr::V4(address) => address.to_string(),
-                IpAddr::V6(address) => format!("[{address}]"),
-            }
-        });
-    common_names
-        .map(str::to_owned)
-        .into_iter()
-        .chain([format!("registry.kube-system.svc.{domain}")])
-        .chain(node_names)
-        .chain(addresses)
-        .map(|host| format!("{host}:{REGISTRY_PORT}"))
-        .collect()
-}
-
 fn registry_connection(client: &HttpClient, roster: &MemberRoster, is_from_home: bool) -> RegistryConnection {
     let certificate = client.certificate.as_ref().filter(|certificate| !certificate.has_expired);
     let certificate_user = identify_client(certificate, roster).subject().map(|subject| RegistryUser {
@@ -246,39 +216,4 @@ fn registry_connection(client: &HttpClient, roster: &MemberRoster, is_from_home:
     });
     let is_local = client.address.to_canonical().is_loopback();
     RegistryConnection { certificate_user, is_encrypted: client.is_encrypted, is_local, is_from_home }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn test_member(name: &str, address: &str) -> ClusterMember {
-        ClusterMember {
-            name: name.to_owned(),
-            id: 1,
-            addresses: vec![address.parse().unwrap()],
-            port: 6443,
-            vote: true,
-            key: format!("key of {name}"),
-            format: 0,
-        }
-    }
-
-    #[test]
-    fn registry_has_the_names_and_addresses_of_all_nodes() {
-        let members = [test_member("node1", "192.168.1.1"), test_member("node2", "fd00::2")];
-        let hosts = registry_hosts(&members, Some([192, 168, 1, 50].into()), "cluster.local");
-        for host in [
-            "192.168.1.50:5000",
-            "localhost:5000",
-            "node1:5000",
-            "node2.local:5000",
-            "192.168.1.1:5000",
-            "[fd00::2]:5000",
-            "registry.kube-system:5000",
-            "registry.kube-system.svc.cluster.local:5000",
-        ] {
-            assert!(hosts.contains(host), "{host}");
-        }
-    }
 }

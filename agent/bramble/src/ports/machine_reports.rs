@@ -110,7 +110,7 @@ mod tests {
         let key = pki::generate_private_key().unwrap();
         let request = pki::create_signing_request(&key).unwrap();
         let (node, fingerprint) = authority.sign_node_certificate(&request, name).unwrap();
-        let (kubelet, _) = authority.sign_kubelet_serving_certificate(&request, name, &[]).unwrap();
+        let (kubelet, _) = authority.sign_kubelet_serving_certificate(&request, name, &[], true).unwrap();
         let trusted_cas = authority.certificate_and_key().certificate.clone();
         let credentials =
             NodeCredentials { key, certificates: NodeCertificates { node, kubelet }, trusted_cas };

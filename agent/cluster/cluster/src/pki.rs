@@ -253,17 +253,20 @@ impl CertificateAuthority {
 
     /// Signs the certificate with which a node serves the kubelet's port and the image registry. The caller must make
     /// sure that no other node has these addresses. Returns the certificate in PEM and the fingerprint of the key.
+    ///
+    /// With [`CLUSTER_LOCAL_NAME`], a node can impersonate the API, so only a node that `may_vote` gets that name.
     pub fn sign_kubelet_serving_certificate(
         &self,
         csr: &str,
         name: &str,
         addresses: &[IpAddr],
+        may_vote: bool,
     ) -> Result<(String, String), PkiError> {
         let mut kubelet = self.leaf_params(&format!("{NODE_USER_PREFIX}{name}"), &[NODES_GROUP]);
         let local_name = format!("{name}{LOCAL_DOMAIN}");
-        // The name of all nodes belongs to the API.
-        let local_name = Some(local_name.as_str()).filter(|local_name| *local_name != CLUSTER_LOCAL_NAME);
-        let dns_names: Vec<&str> = [name].into_iter().chain(local_name).chain(REGISTRY_DNS_NAMES).collect();
+        let mut dns_names = vec![name, &local_name];
+        dns_names.retain(|name| *name != CLUSTER_LOCAL_NAME);
+        dns_names.extend(REGISTRY_DNS_NAMES.into_iter().chain(may_vote.then_some(CLUSTER_LOCAL_NAME)));
         kubelet.subject_alt_names = subject_alt_names(&dns_names, addresses)?;
         kubelet.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         self.sign_public_key_of_request(csr, kubelet)

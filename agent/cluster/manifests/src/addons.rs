@@ -70,7 +70,7 @@ pub static ADDONS: [Addon; 5] = [
     Addon {
         name: "registry",
         description: "An image registry on every node",
-        next_step: "Push images to port 5000 of any node",
+        next_step: "Push images to bramble.local:5000",
         manifests: |_| vec![embedded_file("registry.yaml", include_str!("addons/registry.yaml"))],
         former_name: None,
         substituted_controller: None,

@@ -42,7 +42,8 @@ pub fn issue_node_certificates(
         "the signing request has a different key than the member record of {}",
         member.name
     );
-    let (kubelet, _) = authority.sign_kubelet_serving_certificate(csr, &member.name, &addresses)?;
+    let (kubelet, _) =
+        authority.sign_kubelet_serving_certificate(csr, &member.name, &addresses, member.vote)?;
     Ok(NodeCertificates { node, kubelet })
 }
 
@@ -86,6 +87,7 @@ pub fn find_issuer(certificate: &str, trusted_cas: &str) -> Option<String> {
 /// What the certificates of a node have to meet.
 pub struct CertificateRequirements<'a> {
     pub addresses: &'a [IpAddr],
+    pub may_vote: bool,
     /// The CAs that the node trusts, in PEM.
     pub trusted_cas: &'a str,
     /// The id of the CA that signs certificates now, if the node knows it.
@@ -124,10 +126,12 @@ impl CertificateRequirements<'_> {
     fn check(&self, certificates: &NodeCertificates) -> Vec<bool> {
         let is_named =
             |address| pki::is_valid_for_strict_clients(&certificates.kubelet, std::slice::from_ref(address));
+        // A certificate with the cluster's name has the other names of the registry too.
+        let registry_name = if self.may_vote { pki::CLUSTER_LOCAL_NAME } else { pki::REGISTRY_DNS_NAMES[0] };
         [&certificates.node, &certificates.kubelet]
             .into_iter()
             .flat_map(|pem| [self.is_current(pem), pki::is_valid_for_strict_clients(pem, &[])])
-            .chain([pki::has_dns_name(&certificates.kubelet, pki::REGISTRY_DNS_NAMES[0])])
+            .chain([pki::has_dns_name(&certificates.kubelet, registry_name)])
             .chain(self.addresses.iter().map(is_named))
             .collect()
     }
@@ -154,6 +158,7 @@ mod tests {
     fn requirements<'a>(node: &'a ClusterMember, ca: &'a str, now: i64) -> CertificateRequirements<'a> {
         CertificateRequirements {
             addresses: &node.addresses,
+            may_vote: node.vote,
             trusted_cas: ca,
             signing_ca: None,
             now,
@@ -204,6 +209,14 @@ mod tests {
             let certificates =
                 issue_node_certificates(&authority, &[], &node, "192.168.1.50".parse().ok(), &csr).unwrap();
             assert_eq!(requirements(&node, ca, NOW).are_met_by(&certificates), vote);
+            assert_eq!(pki::has_dns_name(&certificates.kubelet, pki::CLUSTER_LOCAL_NAME), vote);
+            // Up to 25db34d3, no node has got the cluster's name.
+            let kubelet =
+                authority.sign_kubelet_serving_certificate(&csr, "node1", &node.addresses, false).unwrap().0;
+            assert_eq!(
+                requirements(&node, ca, NOW).are_met_by(&NodeCertificates { kubelet, ..certificates }),
+                !vote
+            );
         }
     }
 

@@ -104,6 +104,7 @@ impl AdministratorAccess {
         let members = self.cluster_keys.roster.get();
         let is_member =
             |address| members.iter().any(|member| member.addresses.contains(&IpAddr::V4(address)));
-        responders.len() >= members.len().min(2) && responders.into_iter().all(is_member)
+        responders.len() >= members.iter().filter(|member| member.vote).count().min(2)
+            && responders.into_iter().all(is_member)
     }
 }

@@ -251,6 +251,7 @@ impl KeySync {
     ) -> CertificateRequirements<'a> {
         CertificateRequirements {
             addresses,
+            may_vote: self.member.vote,
             trusted_cas: &credentials.trusted_cas,
             signing_ca,
             now: unix_now(),

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::health::node_health::NodeHealth;
-use crate::keys::cluster_keys::ClusterKeys;
+use crate::keys::cluster_keys::{ClusterKeys, SETTINGS_NAMESPACE_KEY};
 use crate::keys::maintenance::maintain_cluster_keys;
 use crate::leader::added_ipv6_ranges::store_ipv6_ranges;
 use crate::leader::addon_updates::keep_addons_updated;
@@ -92,13 +92,7 @@ impl LeaderTasks {
         spawn_task(&mut tasks, self.clone().manage_voters());
         spawn_task(&mut tasks, keep_objects_in_wanted_ranges(self.store.clone()));
         spawn_task(&mut tasks, maintain_cluster_keys(self.cluster_keys.clone(), self.node_health.clone()));
-        spawn_task(
-            &mut tasks,
-            registry::maintain_registry_objects(
-                self.api_server.in_process_client(node_client::system_user()),
-                self.roster.subscribe(),
-            ),
-        );
+        spawn_task(&mut tasks, self.clone().maintain_registry_objects());
         let (this, cancel) = (self.clone(), term_end.clone());
         let mut ca_certificates = self.ca_certificates.clone();
         let mut volume_defaults = self.options.volume_defaults.clone();
@@ -130,6 +124,18 @@ impl LeaderTasks {
             }
         });
         tasks
+    }
+
+    /// Starts again when the cluster address may have changed, because that address is a name of the registry.
+    async fn maintain_registry_objects(self) {
+        loop {
+            let (revision, address) = (self.store.revision(), self.cluster_keys.cluster_address());
+            let client = self.api_server.in_process_client(node_client::system_user());
+            tokio::select! {
+                () = registry::maintain_registry_objects(client, self.roster.subscribe(), address) => return,
+                () = store::wait_for_change(&self.store, SETTINGS_NAMESPACE_KEY, revision) => {}
+            }
+        }
     }
 
     /// Creates the API's own objects again when they were deleted, for example by `kubectl delete service

@@ -23,7 +23,8 @@ use crate::peers::node_stream::NodeStreamKind;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time to connect to a node. Others can send the layer, or the registry.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that could not be reached is not asked again for this long, so that it delays only one pull.
+/// A node that has not responded is not asked again for this long, so that it delays only one pull. A refused connection
+/// delays nothing, and is normal while a new node starts.
 const UNREACHABLE_NODE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Lets `router` answer the requests of other members for layers and blobs.
@@ -67,13 +68,11 @@ impl NodeTransport for ImageNodeTransport {
     async fn send_request(&self, node: &str, mut request: Request<Body>) -> io::Result<Response<Body>> {
         let connection =
             timeout(CONNECT_TIMEOUT, self.members.open_stream(node, NodeStreamKind::Images)).await;
-        let stream = match connection.context("the node did not respond in time").flatten() {
-            Ok(stream) => stream,
-            Err(error) => {
-                self.unreachable_nodes.lock().insert(node.to_owned(), Instant::now());
-                return Err(io::Error::other(format!("{error:#}")));
-            }
-        };
+        if connection.is_err() {
+            self.unreachable_nodes.lock().insert(node.to_owned(), Instant::now());
+        }
+        let connection = connection.context("the node did not respond in time").flatten();
+        let stream = connection.map_err(|error| io::Error::other(format!("{error:#}")))?;
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("node"));
         let response = send_http_request(stream, request).await.map_err(io::Error::other)?;
         Ok(response.map(Body::new))
@@ -162,9 +161,9 @@ mod tests {
     #[tokio::test]
     async fn unreachable_nodes_are_left_out_for_some_time() {
         let authority = CertificateAuthority::create("test").unwrap();
-        // Nothing listens on this port.
-        let unused_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let (other, _) = new_node(&authority, "node1", unused_port);
+        // The kernel accepts connections at this port, but nothing responds.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let (other, _) = new_node(&authority, "node1", listener.local_addr().unwrap().port());
         let (own, tls) = new_node(&authority, "node2", 1);
         let roster = MemberRoster::new(vec![other, own], 0);
         let transport = new_transport("node2", roster, tls);

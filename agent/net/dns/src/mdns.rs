@@ -1,5 +1,5 @@
 //! Resolves `bramble.local` on the LAN with multicast DNS (RFC 6762). Every node responds with the cluster
-//! address, or else with its own. Users need not know any address, and the nodes find each other again if all their addresses have
+//! address, or else with its own if it may vote. Users need not know any address, and the nodes find each other again if all their addresses have
 //! changed. The names of sites, such as `shopping.local`, get the same address.
 //!
 //! This is a small part of what the crate `mdns-sd` does, so it is not used.
@@ -146,7 +146,7 @@ async fn serve_mdns_queries(
         // moment (RFC 6762, section 6).
         let response_delay = Duration::from_millis(rand::random_range(20..120));
         sites.receive(&message, sender, Instant::now(), response_delay);
-        let answer = plan.borrow().answer;
+        let MdnsPlan { answer, serves_cluster_name: true, .. } = *plan.borrow() else { continue };
         let Some((response, destination)) = build_mdns_response(&message, sender, answer) else { continue };
         let is_unicast = destination != SocketAddr::from(MDNS_GROUP);
         if !rate_limiter.allows_response(is_unicast, Instant::now()) {

@@ -13,10 +13,11 @@
 
 pub use api::access::{RegistryConnection, RegistryUser};
 pub use api::repository_name::repository_object_name;
-pub use api::router::{ImageRegistry, registry_router};
+pub use api::router::{ImageRegistry, forwarded_upload_router, registry_router};
 pub use blobs::copies::{CopyBlobsError, copy_blobs_before_leaving};
 pub use blobs::store::BlobStore;
 pub use objects::cluster_objects::maintain_registry_objects;
+pub use objects::host_names::list_registry_hosts;
 pub use objects::image_repository::{ImageRepository, ImageRepositorySpec, StoredManifest};
 pub use objects::settings::{
     RegistrySettings, SETTINGS_CONFIG_MAP, follow_registry_settings, is_registry_enabled,

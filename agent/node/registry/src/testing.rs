@@ -7,6 +7,7 @@ use std::sync::Arc;
 use api_client::testing::FakeApiServer;
 use axum::Extension;
 use axum::body::Body;
+use cluster::members::ClusterMember;
 use http::{Request, Response};
 use runtime::ImageSharing;
 use serde_json::json;
@@ -34,6 +35,18 @@ impl NodeTransport for TestTransport {
         let requesting_node = Extension(RequestingNode(self.own_name.to_owned()));
         let router = node_blob_router(content).layer(requesting_node);
         Ok(router.oneshot(request).await.unwrap_or_else(|error| match error {}))
+    }
+}
+
+pub(crate) fn new_member(name: &str, addresses: &[&str]) -> ClusterMember {
+    ClusterMember {
+        name: name.to_owned(),
+        id: 1,
+        addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+        port: 6443,
+        vote: true,
+        key: format!("key of {name}"),
+        format: 0,
     }
 }
 

@@ -173,7 +173,7 @@ fn strict_clients_accept_all_certificates() {
             api(),
             api(),
             ca.sign_node_certificate(&csr, "node1").unwrap().0,
-            ca.sign_kubelet_serving_certificate(&csr, "node1", &[address]).unwrap().0,
+            ca.sign_kubelet_serving_certificate(&csr, "node1", &[address], true).unwrap().0,
             ca.create_client_certificate("admin", &[MASTERS_GROUP]).unwrap().certificate,
             user_certificate.unwrap(),
         ];
@@ -210,10 +210,10 @@ fn strict_clients_accept_all_certificates() {
                 && is_valid_for_strict_clients(&leaves[3], &[address])
         );
         assert!(!is_valid_for_strict_clients(&leaves[2], &[address]));
-        for name in ["node1", "node1.local", "registry.kube-system"] {
+        for name in ["node1", "node1.local", "registry.kube-system", "bramble.local"] {
             assert!(has_dns_name(&leaves[3], name), "{name}");
         }
-        let (kubelet, _) = ca.sign_kubelet_serving_certificate(&csr, "bramble", &[]).unwrap();
+        let (kubelet, _) = ca.sign_kubelet_serving_certificate(&csr, "bramble", &[], false).unwrap();
         assert!(!has_dns_name(&kubelet, "bramble.local"), "this name belongs to the API");
     }
 }

@@ -26,6 +26,8 @@ const ANNOUNCEMENT_COUNT: u8 = 2;
 pub struct MdnsPlan {
     /// The address of all names.
     pub answer: Ipv4Addr,
+    /// False if `answer` is a node that joined with `--no-vote`, whose registry has no certificate for the cluster's name.
+    pub serves_cluster_name: bool,
     /// `None` until the sites are known.
     pub site_hosts: Option<BTreeSet<String>>,
     /// The addresses of all nodes, and the floating addresses.
@@ -37,7 +39,13 @@ pub struct MdnsPlan {
 impl MdnsPlan {
     /// Answers only for the name of the cluster.
     pub fn without_sites(answer: Ipv4Addr) -> Self {
-        Self { answer, site_hosts: None, cluster_addresses: BTreeSet::new(), pod_networks: Vec::new() }
+        Self {
+            answer,
+            serves_cluster_name: true,
+            site_hosts: None,
+            cluster_addresses: BTreeSet::new(),
+            pod_networks: Vec::new(),
+        }
     }
 
     /// Returns where a record leads, unless the record agrees with those of the agents.
@@ -270,6 +278,7 @@ mod tests {
     fn plan_of(node: u8) -> MdnsPlan {
         MdnsPlan {
             answer: address(node),
+            serves_cluster_name: true,
             site_hosts: Some(["shopping.local".to_owned()].into()),
             cluster_addresses: (0..10).map(|digit| address(node / 10 * 10 + digit).into()).collect(),
             pod_networks: vec!["10.1.0.0/16".parse().unwrap()],

@@ -135,7 +135,15 @@ impl MulticastNames {
             free.map(|(host, _)| host.clone()).collect()
         });
         cluster_addresses.extend(self.floating_addresses.statuses.borrow().keys());
-        MdnsPlan { answer, site_hosts, cluster_addresses, pod_networks: self.settings.cluster_cidrs() }
+        let serves_cluster_name =
+            members.iter().all(|member| member.vote || !member.addresses.contains(&answer.into()));
+        MdnsPlan {
+            answer,
+            serves_cluster_name,
+            site_hosts,
+            cluster_addresses,
+            pod_networks: self.settings.cluster_cidrs(),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The registry of a node: finds out what a request is about, who sent it, and whether that is allowed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use api_client::ApiClient;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::response::{IntoResponse, Response};
+use axum::routing::any;
 use axum::{Extension, Json, Router};
 use cluster::members::ClusterMember;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -30,9 +33,12 @@ const VERSION_HEADER: &str = "docker-distribution-api-version";
 /// Pause before blobs without an image are searched after a change. A push changes several repositories at
 /// once.
 const GARBAGE_COLLECTION_DELAY: Duration = Duration::from_secs(60);
-/// Pause before copies are checked after the members of the cluster changed, and after the start.
+/// Pause before copies are checked after the start, when other nodes may still boot, and after a failed copy of a push.
 const COPY_CHECK_DELAY: Duration = Duration::from_secs(300);
 const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The first delays are short, because a new card answers only some seconds after it has joined. A copy to a nearly full
+/// disk writes to it in vain, so the delays grow.
+const COPY_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), COPY_CHECK_INTERVAL);
 
 /// The registry that each node runs. Images are the same on all nodes.
 pub struct ImageRegistry {
@@ -117,37 +123,37 @@ impl ImageRegistry {
         Ok(next_check)
     }
 
-    /// Repairs missing copies of blobs, also while the registry is disabled. Copies are checked after each
-    /// change of `members`. Never returns.
+    /// Repairs missing copies of blobs, also while the registry is disabled. Copies are checked as soon as a card has
+    /// joined or left, because the owner may replace the next card within minutes. Never returns.
     pub async fn maintain_copies(&self, mut members: watch::Receiver<Arc<Vec<ClusterMember>>>) {
-        let mut failed_checks: u32 = 0;
+        let keys_of =
+            |members: &[ClusterMember]| BTreeSet::from_iter(members.iter().map(|member| member.key.clone()));
+        let mut keys = keys_of(&members.borrow());
+        let (mut pause, mut backoff) = (COPY_CHECK_DELAY, COPY_RETRY_BACKOFF);
         loop {
-            sleep(COPY_CHECK_DELAY).await;
-            let has_other_members = members.borrow_and_update().len() > 1;
-            match self.copies.repair_copies(&self.catalog).await {
-                Ok(count) if count > 0 && has_other_members => {
-                    failed_checks += 1;
+            tokio::select! {
+                () = sleep(pause) => {}
+                () = async { self.copies.copy_failed.notified().await; sleep(COPY_CHECK_DELAY).await } => {}
+                true = async { members.wait_for(|members| keys_of(members) != keys).await.is_ok() } => backoff.reset(),
+            }
+            keys = keys_of(&members.borrow());
+            pause = match self.copies.repair_copies(&self.catalog).await {
+                Ok(count) if count > 0 && keys.len() > 1 => {
                     tracing::warn!(
                         count,
                         "blobs of the registry are only on this node: others are unreachable or too full"
                     );
+                    backoff.next_delay()
                 }
-                Ok(_) => failed_checks = 0,
+                Ok(_) => {
+                    backoff.reset();
+                    COPY_CHECK_INTERVAL
+                }
                 Err(error) => {
-                    failed_checks += 1;
                     tracing::warn!(%error, "cannot check the copies of blobs");
+                    backoff.next_delay()
                 }
-            }
-            let pause = match failed_checks {
-                0 => COPY_CHECK_INTERVAL,
-                // A copy to a nearly full disk writes to it in vain, so it is tried less and less often.
-                _ => (COPY_CHECK_DELAY * failed_checks).min(COPY_CHECK_INTERVAL),
             };
-            tokio::select! {
-                () = sleep(pause) => {}
-                () = self.copies.copy_failed.notified() => {}
-                _ = members.changed() => {}
-            }
         }
     }
 
@@ -206,6 +212,10 @@ impl ImageRegistry {
                 };
                 self.start_upload(repository, may_mount, parts, body).await
             }
+            // `bramble.local` can lead each connection of a client to another node.
+            RegistryResource::Upload(_, id) if self.uploads.get(id).is_none() => {
+                self.nodes.forward_upload(parts, body).await.ok_or_else(RegistryApiError::unknown_upload)
+            }
             RegistryResource::Upload(repository, id) => self.handle_upload(repository, id, parts, body).await,
         }
     }
@@ -234,6 +244,20 @@ pub(crate) fn header_text(parts: &Parts, name: HeaderName) -> Option<&str> {
 /// extension.
 pub fn registry_router(registry: Arc<ImageRegistry>) -> Router {
     Router::new().fallback(handle_request).with_state(registry)
+}
+
+/// Returns the routes with which other nodes continue the uploads of this node. They have authorized the client.
+pub fn forwarded_upload_router(registry: Arc<ImageRegistry>) -> Router {
+    let continue_upload = async |State(registry): State<Arc<ImageRegistry>>, request: Request| {
+        let (parts, body) = request.into_parts();
+        match RegistryResource::from_path(parts.uri.path()) {
+            Some(RegistryResource::Upload(repository, id)) => {
+                registry.handle_upload(repository, id, &parts, body).await
+            }
+            _ => Err(RegistryApiError::unknown_upload()),
+        }
+    };
+    Router::new().route("/v2/{*path}", any(continue_upload)).with_state(registry)
 }
 
 async fn handle_request(

@@ -4,30 +4,44 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::{ApiClient, ApiError};
+use api_client::{ApiClient, ApiError, ResourceApi};
 use cluster::members::ClusterMember;
 use http::{Request, header};
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use kube_core::params::Patch;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::REGISTRY_PORT;
+use crate::objects::host_names::list_node_hosts;
 use crate::objects::image_repository::{API_GROUP, API_VERSION, KIND, PLURAL};
-use crate::objects::settings::{RegistrySettings, SETTINGS_NAMESPACE, follow_registry_settings};
+use crate::objects::settings::{
+    NODE_HOSTS_KEY, RegistrySettings, SETTINGS_CONFIG_MAP, SETTINGS_NAMESPACE, follow_registry_settings,
+    split_hosts,
+};
 
 /// Pause after a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The service account for pushing, and the role that allows it.
 const PUSH_ACCOUNT: &str = "registry-push";
 const SERVICE_NAME: &str = "registry";
+/// The Service has a copy of the setting `nodeHosts`, because disabling the add-on deletes the settings and keeps the images.
+const NODE_HOSTS_ANNOTATION: &str = "bramble.io/node-hosts";
+/// Nodes report their addresses themselves, and must not be able to fill the ConfigMap.
+const MAX_NODE_HOSTS: usize = 1000;
 
 /// Keeps the registry's objects up to date with the settings and the cluster's members. Never returns.
-pub async fn maintain_registry_objects(client: ApiClient, members: watch::Receiver<Arc<Vec<ClusterMember>>>) {
+pub async fn maintain_registry_objects(
+    client: ApiClient,
+    members: watch::Receiver<Arc<Vec<ClusterMember>>>,
+    cluster_address: Option<IpAddr>,
+) {
     let settings = watch::Sender::new(RegistrySettings::default());
     tokio::join!(
         follow_registry_settings(client.clone(), &settings),
-        apply_objects_while_enabled(&client, settings.subscribe(), members),
+        apply_objects_while_enabled(&client, settings.subscribe(), members, cluster_address),
     );
 }
 
@@ -35,20 +49,47 @@ async fn apply_objects_while_enabled(
     client: &ApiClient,
     mut settings: watch::Receiver<RegistrySettings>,
     mut members: watch::Receiver<Arc<Vec<ClusterMember>>>,
+    cluster_address: Option<IpAddr>,
 ) {
     // This fails when the leader's term ends.
     while settings.wait_for(|settings| settings.enabled).await.is_ok() {
         let current_members = members.borrow_and_update().clone();
-        if let Err(error) = apply_objects(client, &current_members).await {
+        let apply = async {
+            apply_objects(client, &current_members).await?;
+            record_node_hosts(client, list_node_hosts(&current_members, cluster_address)).await
+        };
+        if let Err(error) = apply.await {
             tracing::warn!(%error, "cannot create the objects of the registry yet");
             sleep(RETRY_DELAY).await;
             continue;
         }
         tokio::select! {
             _ = members.changed() => {}
-            _ = settings.wait_for(|settings| !settings.enabled) => {}
+            _ = settings.changed() => {}
         }
     }
+}
+
+/// Records the hosts while they exist, so that the images of pods keep their meaning however a node leaves.
+async fn record_node_hosts(client: &ApiClient, current_hosts: Vec<String>) -> Result<(), ApiError> {
+    let config_maps = ResourceApi::<ConfigMap>::namespaced(client.clone(), SETTINGS_NAMESPACE);
+    let services = ResourceApi::<Service>::namespaced(client.clone(), SETTINGS_NAMESPACE);
+    let Some(settings) = config_maps.get_opt(SETTINGS_CONFIG_MAP).await? else { return Ok(()) };
+    let annotations = services.get(SERVICE_NAME).await?.metadata.annotations.unwrap_or_default();
+    let recorded = settings.data.as_ref().and_then(|data| data.get(NODE_HOSTS_KEY));
+    let mut hosts =
+        split_hosts(recorded.or(annotations.get(NODE_HOSTS_ANNOTATION)).map_or("", String::as_str));
+    for host in current_hosts {
+        if !hosts.contains(&host) && hosts.len() < MAX_NODE_HOSTS {
+            hosts.push(host);
+        }
+    }
+    // A patch that changes nothing is not written.
+    let (text, version) = (hosts.join(" "), &settings.metadata.resource_version);
+    let patch = json!({"metadata": {"annotations": {NODE_HOSTS_ANNOTATION: text}}});
+    services.patch(SERVICE_NAME, &Patch::Merge(patch)).await?;
+    let patch = json!({"metadata": {"resourceVersion": version}, "data": {NODE_HOSTS_KEY: text}});
+    config_maps.patch(SETTINGS_CONFIG_MAP, &Patch::Merge(patch)).await.map(drop)
 }
 
 async fn apply_objects(client: &ApiClient, members: &[ClusterMember]) -> Result<(), ApiError> {
@@ -178,6 +219,7 @@ fn repository_definition() -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::new_member;
     use compatibility::recorded_interfaces;
 
     /// The recorded routes of the API server lack this kind, because it exists only with the registry.
@@ -199,16 +241,8 @@ mod tests {
 
     #[test]
     fn endpoints_are_the_ipv4_addresses_of_all_nodes() {
-        let member = |name: &str, addresses: &[&str]| ClusterMember {
-            name: name.to_owned(),
-            id: 1,
-            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
-            port: 6443,
-            vote: true,
-            key: String::new(),
-            format: 0,
-        };
-        let members = [member("node1", &["fd00::1", "192.168.1.1"]), member("node2", &["192.168.1.2"])];
+        let members =
+            [new_member("node1", &["fd00::1", "192.168.1.1"]), new_member("node2", &["192.168.1.2"])];
         let objects = registry_objects(&members);
         let (path, slice) = objects.last().unwrap();
         assert_eq!(path, "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices/registry");

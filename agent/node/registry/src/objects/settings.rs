@@ -12,6 +12,7 @@ use tokio::sync::watch;
 /// The ConfigMap in the namespace `kube-system`. If it does not exist, the registry is disabled.
 pub const SETTINGS_CONFIG_MAP: &str = "bramble-registry";
 pub(crate) const SETTINGS_NAMESPACE: &str = "kube-system";
+pub(crate) const NODE_HOSTS_KEY: &str = "nodeHosts";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistrySettings {
@@ -22,13 +23,21 @@ pub struct RegistrySettings {
     /// `deleteUntaggedAfterDays`: how long an image is kept after its last tag was moved or deleted. `None`
     /// means forever.
     pub untagged_lifetime: Option<Duration>,
-    /// `aliases`: further hosts that mean the registry in image references, separated by spaces.
+    /// `aliases`: further hosts that mean the registry in image references, separated by spaces or commas.
     pub aliases: Vec<String>,
+    /// `nodeHosts`: the names and addresses that the nodes and the cluster have had. The leader adds to them.
+    pub node_hosts: Vec<String>,
 }
 
 impl Default for RegistrySettings {
     fn default() -> Self {
-        Self { enabled: false, anonymous_pull: true, untagged_lifetime: None, aliases: Vec::new() }
+        Self {
+            enabled: false,
+            anonymous_pull: true,
+            untagged_lifetime: None,
+            aliases: Vec::new(),
+            node_hosts: Vec::new(),
+        }
     }
 }
 
@@ -41,9 +50,14 @@ impl From<&BTreeMap<String, String>> for RegistrySettings {
             // A mistake must not make private images public.
             anonymous_pull: value("anonymousPull").is_none_or(|value| value == "true"),
             untagged_lifetime: days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600)),
-            aliases: value("aliases").unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
+            aliases: split_hosts(value("aliases").unwrap_or_default()),
+            node_hosts: split_hosts(value(NODE_HOSTS_KEY).unwrap_or_default()),
         }
     }
+}
+
+pub(crate) fn split_hosts(text: &str) -> Vec<String> {
+    text.replace(',', " ").split_whitespace().map(str::to_owned).collect()
 }
 
 /// Returns whether the registry is enabled now.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream};
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
+use http::request::Parts;
 use http::{Request, Response, header};
 use runtime::LayerContent;
 use serde::Serialize;
@@ -109,6 +110,24 @@ impl NodeBlobClient {
             .body(Body::from_stream(content));
         let response = self.0.send_request(node, request.map_err(io::Error::other)?).await?;
         ensure_success(response).await.map(drop)
+    }
+
+    /// Passes a client's request for an upload to the node on which that upload has begun, without the credentials. Returns
+    /// `None` if no node continues the upload.
+    pub(crate) async fn forward_upload(&self, parts: &Parts, body: Body) -> Option<Response<Body>> {
+        let path = parts.uri.path_and_query()?.as_str();
+        for node in self.0.other_nodes() {
+            if self.send(&node, Request::get(path).body(Body::empty()), RESPONSE_TIMEOUT).await.is_ok() {
+                let mut request = Request::builder().method(&parts.method).uri(path).body(body).ok()?;
+                for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
+                    request.headers_mut().extend(parts.headers.get(&name).map(|value| (name, value.clone())));
+                }
+                let mut response = self.0.send_request(&node, request).await.ok()?;
+                response.headers_mut().remove(header::CONNECTION);
+                return Some(response);
+            }
+        }
+        None
     }
 
     async fn post<T: DeserializeOwned>(
