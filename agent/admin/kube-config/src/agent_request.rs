@@ -3,15 +3,22 @@
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use agent_socket::{
     AdministratorAccessRequest, AgentCommand, AgentInfo, AgentRequestError, CommandErrorCode, command_as_root,
 };
 use api_client::ApiClient;
 use data_disk::DataLocks;
+use tokio::time::sleep;
 
 use crate::host::systemd_service::{has_systemd, is_service_installed};
 use crate::output::progress_printer::call_agent_and_print;
+
+/// An election takes about this long, and is not worth a message.
+const ELECTION_TIME: Duration = Duration::from_secs(1);
+/// Each check makes the agent ask the leader for its health.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Why a request to the agent failed, with instructions for the user.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +77,29 @@ pub(crate) async fn fetch_from_agent<C: AgentCommand>(
 
 pub(crate) async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentCommandError> {
     Ok(agent_socket::request_agent_info(socket).await?)
+}
+
+/// Runs beside a command, and tells the user once if the cluster has no leader. Requests to the API are repeated for minutes
+/// then, so the command would seem to hang.
+pub(crate) async fn announce_missing_majority(socket: PathBuf) {
+    let mut was_leaderless = false;
+    // A node that is in no cluster waits for no majority.
+    while let Ok(info @ AgentInfo { raft: Some(_), .. }) = request_agent_info(&socket).await {
+        if info.leader.is_none() && was_leaderless {
+            let voters =
+                if info.voters.is_empty() { String::new() } else { format!(" ({})", info.voters.join(", ")) };
+            // `eprintln` would end a command whose terminal was closed.
+            let _ = writeln!(
+                io::stderr(),
+                "Waiting for a majority: {} finds no leader. More than half of the voters{voters} have to run. \
+                 `kube-config info` says what to do.",
+                info.node
+            );
+            return;
+        }
+        was_leaderless = info.leader.is_none();
+        sleep(if was_leaderless { ELECTION_TIME } else { LEADER_CHECK_INTERVAL }).await;
+    }
 }
 
 /// Works on every node that may vote. The credentials stay in memory.

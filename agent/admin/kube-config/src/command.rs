@@ -18,10 +18,10 @@ use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
 use serde_json::json;
 
-use crate::agent_request::{AgentCommandError, post_to_agent};
+use crate::agent_request::{AgentCommandError, announce_missing_majority, post_to_agent};
 use crate::commands::cluster::{
-    access, addons, addresses, certificates, disable_node, healthy, image, info, notify, services, upgrade,
-    volume,
+    access, addons, addresses, certificates, disable_node, healthy, image, info, notify, power, services,
+    upgrade, volume,
 };
 use crate::commands::machine::{check, data_disk, first_boot, hardware, support_bundle};
 use crate::commands::{backup, completion, install, uninstall};
@@ -111,6 +111,10 @@ enum KubeConfigCommand {
         #[arg(long, hide = true, conflicts_with = "force")]
         move_volumes: bool,
     },
+    /// Reboot a node, or all nodes in turn, without an alarm. The pods stay on their nodes.
+    Reboot(power::RebootArgs),
+    /// Stop all pods, update the copies of the volumes, and switch all nodes off.
+    Shutdown,
     /// Load container images from a docker-save or OCI archive, for a cluster without internet.
     Load {
         /// The archives (.tar, .tar.gz, .tar.zst), or - for standard input.
@@ -215,7 +219,7 @@ enum KubeConfigCommand {
     Check(check::CheckArgs),
     /// Save logs and the state of this node for a report of a problem, without Secrets, tokens, keys and passwords.
     SupportBundle(support_bundle::SupportBundleArgs),
-    /// Print a script that completes kube-config's commands and flags with the tab key.
+    /// Print a script that completes kube-config's commands, flags and names with the tab key.
     Completion {
         /// The shell that runs the script.
         shell: completion::Shell,
@@ -236,6 +240,25 @@ impl KubeConfigCommand {
             Self::Info { .. } | Self::Completion { .. } | Self::Complete { .. } => false,
             _ => true,
         }
+    }
+
+    /// The other commands concern only this machine, or report a missing leader themselves.
+    fn may_wait_for_majority(&self) -> bool {
+        !matches!(
+            self,
+            Self::Check(_)
+                | Self::Complete { .. }
+                | Self::Completion { .. }
+                | Self::DataDisk(_)
+                | Self::EnableMaster { .. }
+                | Self::EnableWorker { .. }
+                | Self::FirstBoot(_)
+                | Self::Hardware(_)
+                | Self::Image(_)
+                | Self::Info { .. }
+                | Self::Install { .. }
+                | Self::Load { .. }
+        )
     }
 }
 
@@ -316,6 +339,9 @@ fn require_root(cli: &Cli, args: &[OsString]) -> Result<()> {
 
 fn run(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if cli.command.may_wait_for_majority() {
+        runtime.spawn(announce_missing_majority(cli.socket.clone()));
+    }
     runtime.block_on(run_command(cli, functions))
 }
 
@@ -366,6 +392,8 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             let request = DisableNodeRequest { force, skip_drain, drain_timeout };
             print_line(disable_node::run(&request, socket, confirmation).await?);
         }
+        KubeConfigCommand::Reboot(args) => power::reboot(args, socket).await?,
+        KubeConfigCommand::Shutdown => power::shut_down(socket, confirmation).await?,
         KubeConfigCommand::Load { archives } => {
             for archive in archives {
                 image::load_archive(archive, socket).await?.into_iter().for_each(print_line);
@@ -437,7 +465,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         }
         KubeConfigCommand::Completion { shell } => print!("{}", shell.script()),
         KubeConfigCommand::Complete { words } => {
-            completion::suggest(define_program(), words).iter().for_each(|line| println!("{line}"));
+            completion::suggest(define_program(), words, socket).await.into_iter().for_each(print_line);
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -1,5 +1,7 @@
 //! Functions that read the state of a node.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
 /// The well-known label that excludes a node from load balancers.
@@ -51,7 +53,21 @@ pub const REBOOTED_FROM_ANNOTATION: &str = "bramble.io/rebooted-from";
 
 /// Whether the node has begun a reboot, and has not reported its next boot yet.
 pub fn is_node_rebooting(node: &Node) -> bool {
-    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
     let ended_boot = node.metadata.annotations.as_ref().and_then(|all| all.get(REBOOTED_FROM_ANNOTATION));
-    info.is_some_and(|info| Some(&info.boot_id) == ended_boot)
+    ended_boot.is_some_and(|boot_id| boot_id == node_boot_id(node))
+}
+
+/// Returns an empty ID if the node has not reported its status yet.
+pub fn node_boot_id(node: &Node) -> &str {
+    node.status.as_ref().and_then(|status| status.node_info.as_ref()).map_or("", |info| &info.boot_id)
+}
+
+/// Marks a node that `kube-config shutdown` or `kube-config reboot` stops, until the node is ready again.
+pub const PLANNED_STOP_ANNOTATION: &str = "bramble.io/planned-stop";
+/// The leader removes [`PLANNED_STOP_ANNOTATION`] when it has seen the node not ready for this long.
+pub const PLANNED_STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// Such a node keeps its pods and volumes, and its absence is no problem.
+pub fn has_planned_stop(node: &Node) -> bool {
+    node.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(PLANNED_STOP_ANNOTATION))
 }

@@ -2,10 +2,9 @@
 //! the data directory moves.
 
 use std::path::Path;
-use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use api_client::node::REBOOTED_FROM_ANNOTATION;
 use api_client::{ApiClient, ResourceApi};
 use floating_address::NodeDeparture;
@@ -13,26 +12,22 @@ use k8s_openapi::api::core::v1::Node;
 use kube_core::params::Patch;
 use runtime::ContainerRuntime;
 use sd_notify::NotifyState;
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::NodeAgent;
+use crate::node::power_switch::{is_systemd_service, planned_stop_grace, run_systemctl};
 
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster without a leader must not hold up the reboot.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long systemd waits for the agent after the time of the pods has ended.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Pods get this time before a move of their data or a change of their addresses even if `shutdown_grace_seconds` is lower.
-const MIN_POD_GRACE: Duration = Duration::from_secs(30);
 
 impl NodeAgent {
     /// Stops all pods if the machine shuts down. systemd keeps the network and the file systems until the agent has
     /// ended, because `bramble.service` is ordered after them.
     pub async fn stop_pods_if_machine_shuts_down(&self) {
         let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
-        let is_systemd_service = std::env::var_os("NOTIFY_SOCKET").is_some();
-        if !is_systemd_service {
+        if !is_systemd_service() {
             return;
         }
         match is_system_stopping().await {
@@ -93,9 +88,8 @@ impl NodeAgent {
     }
 
     pub(super) async fn stop_pods_gracefully(&self) {
-        let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
         self.hand_over_addresses().await;
-        self.stop_pods(limit.max(MIN_POD_GRACE)).await;
+        self.stop_pods(planned_stop_grace(&self.config)).await;
     }
 
     /// A pod without a sandbox runs its init containers again, which may have filled a volume in memory.
@@ -124,14 +118,6 @@ impl NodeAgent {
         };
         shutdown.stop_pods(limit).await;
     }
-}
-
-async fn run_systemctl(verb: &str) -> Result<Output> {
-    let mut command = Command::new("systemctl");
-    // systemctl reports its own exit to this socket, and systemd would log a warning about the sender.
-    command.arg(verb).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(SYSTEMCTL_TIMEOUT, command.output()).await.context("systemd does not answer")?;
-    output.context("cannot run systemctl")
 }
 
 /// Asks systemd whether a reboot, power-off or halt is in progress.

@@ -5,5 +5,6 @@ pub(crate) mod cluster_images;
 pub(crate) mod deleted_node;
 pub(crate) mod drain;
 pub(crate) mod health_check;
+pub(crate) mod power_switch;
 pub(crate) mod running_node;
 pub mod volume_copies;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_socket::ProgressReporter;
-use api_client::node::is_node_ready;
+use api_client::node::{has_planned_stop, is_node_ready};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use boot_slots::MAX_BOOT_TRIES;
 use k8s_openapi::api::core::v1::Node;
@@ -112,7 +112,7 @@ pub(crate) fn upgrade_state_of(
             .map(|status| status.progress),
     };
     plan::NodeUpgradeState {
-        is_ready: is_node_ready(node),
+        is_ready: is_node_ready(node) && !has_planned_stop(node),
         is_voter: voters.contains(&name),
         is_local: name == local_node,
         is_requested: request.is_some_and(|request| Some(&request.id) == id),
@@ -167,7 +167,7 @@ async fn drain_for_reboot(
         result.map_err(|source| ClusterUpgradeError::Drain { node: name.to_owned(), source })?;
     }
     // A drain takes minutes. If another voter has failed meanwhile, the reboot would cost the majority.
-    match list_nodes(client).await?.iter().find(|node| !is_node_ready(node)) {
+    match list_nodes(client).await?.iter().find(|node| !is_node_ready(node) || has_planned_stop(node)) {
         Some(node) => {
             Err(ClusterUpgradeError::Stopped(UpgradeStopReason::NodeNotReady { node: node.name_any() }))
         }

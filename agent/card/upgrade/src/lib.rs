@@ -15,7 +15,8 @@
 //! [`NodeCard::find_update`] looks for the newest release in an update index. [`window`] installs releases in a weekly
 //! window, and [`manual`] when the owner asks for it.
 //!
-//! [`drain`] moves the pods of a node to others, before its upgrade or before it leaves its cluster.
+//! [`drain`] moves the pods of a node to others, before its upgrade or before it leaves its cluster. [`power`] reboots
+//! nodes and switches the cluster off.
 
 mod annotations;
 mod card;
@@ -27,6 +28,7 @@ mod install;
 pub mod manual;
 mod node_card;
 mod node_tasks;
+pub mod power;
 mod releases;
 mod rollback_report;
 mod source;

@@ -71,8 +71,8 @@ impl From<ObjectKey> for AffectedObject {
 pub(crate) enum ProblemCause {
     /// The index of a problem in its [`ProblemCollector`].
     Listed(usize),
-    /// The object waits for an upgrade that goes as planned, so nothing is listed.
-    PlannedUpgrade,
+    /// The object waits for an upgrade, a reboot or a shutdown that goes as planned, so nothing is listed.
+    PlannedAbsence,
 }
 
 #[derive(Default)]

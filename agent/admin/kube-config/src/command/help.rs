@@ -7,7 +7,10 @@ use crate::output::table::align_columns;
 /// The commands under their headings, in the order of `--help`.
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Inspect", &["info", "sign-in", "mute", "unmute", "check", "services", "support-bundle"]),
-    ("Nodes", &["enable-master", "enable-worker", "disable-node", "token", "revoke-node"]),
+    (
+        "Nodes",
+        &["enable-master", "enable-worker", "disable-node", "token", "revoke-node", "reboot", "shutdown"],
+    ),
     (
         "Applications",
         &["kubeconfig", "certificates", "addons", "enable-addon", "disable-addon", "image", "load"],

@@ -78,8 +78,8 @@ mod tests {
 
     /// The commands that act if they get no argument. No synonym may start them.
     const VERBS: &str = "backup change-ranges check complete completion disable-addon disable-node enable-addon \
-        enable-master enable-worker first-boot healthy info install kubeconfig load restore revoke-node rotate-ca \
-        rotate-keys sign-in support-bundle token uninstall unmute upgrade";
+        enable-master enable-worker first-boot healthy info install kubeconfig load reboot restore revoke-node \
+        rotate-ca rotate-keys shutdown sign-in support-bundle token uninstall unmute upgrade";
 
     fn meaning(words: &str) -> Option<String> {
         parse(&format!("kube-config {words}")).ok().map(|cli| format!("{cli:?}"))

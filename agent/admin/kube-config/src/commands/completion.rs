@@ -3,10 +3,15 @@
 //!
 //! Packages and card images contain the same scripts.
 
+mod names;
+
 use std::ffi::{OsStr, OsString};
+use std::path::Path;
 
 use clap::{Arg, Command, ValueEnum, ValueHint};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, complete};
+
+use self::names::NameKind;
 
 /// Printed instead of suggestions where a file name can follow.
 const FILES: &str = ":files";
@@ -38,7 +43,34 @@ impl Shell {
 }
 
 /// Returns what can replace the last word, each with a description after a tab.
-pub(crate) fn suggest(program: Command, words: &[String]) -> Vec<String> {
+pub(crate) async fn suggest(program: Command, words: &[String], socket: &Path) -> Vec<String> {
+    let (mut suggestions, last_word) = (Vec::new(), words.last().filter(|word| *word != "="));
+    for line in suggest_with_placeholders(program, words) {
+        // The flag is the first part of `--node=:node`.
+        let placeholder = line.split_once(':');
+        match placeholder.and_then(|(flag, kind)| Some((flag, NameKind::from_str(kind, false).ok()?))) {
+            Some((flag, kind)) => suggestions.extend(select_names(
+                &kind.list_names(socket).await,
+                flag,
+                last_word.map_or("", String::as_str),
+            )),
+            None => suggestions.push(line),
+        }
+    }
+    suggestions
+}
+
+fn select_names(names: &[String], flag: &str, typed_word: &str) -> Vec<String> {
+    let select = |name: &String| {
+        // Commands accept a claim of the namespace `default` without that namespace.
+        let spellings = [name.as_str()].into_iter().chain(name.strip_prefix("default/"));
+        spellings.map(|name| format!("{flag}{name}")).find(|word| word.starts_with(typed_word))
+    };
+    names.iter().filter_map(select).collect()
+}
+
+/// A placeholder is [`FILES`], or a colon and a [`NameKind`].
+fn suggest_with_placeholders(program: Command, words: &[String]) -> Vec<String> {
     // bash splits `--wait=60` into three words, and `--wait=` into two.
     let mut words = Vec::from_iter(["kube-config"].into_iter().chain(words.iter().map(String::as_str)));
     if words.ends_with(&["="]) {
@@ -46,7 +78,7 @@ pub(crate) fn suggest(program: Command, words: &[String]) -> Vec<String> {
     }
     words.retain(|word| *word != "=");
     let (index, arguments) = (words.len() - 1, words.iter().map(OsString::from).collect());
-    let candidates = complete(&mut leave_files_to_shell(program), arguments, index, None).unwrap_or_default();
+    let candidates = complete(&mut add_placeholders(program), arguments, index, None).unwrap_or_default();
     let suggestions = candidates.iter().filter_map(|candidate| {
         let word = candidate.get_value().to_str()?;
         let is_flag = words[index].starts_with('-');
@@ -60,14 +92,18 @@ pub(crate) fn suggest(program: Command, words: &[String]) -> Vec<String> {
     suggestions.collect()
 }
 
-fn leave_files_to_shell(command: Command) -> Command {
-    let mark_files = |argument: Arg| match argument.get_value_hint() {
-        ValueHint::AnyPath | ValueHint::FilePath => {
-            argument.add(ArgValueCompleter::new(|_: &OsStr| vec![CompletionCandidate::new(FILES)]))
-        }
-        _ => argument,
+fn add_placeholders(command: Command) -> Command {
+    let name = command.get_name().to_owned();
+    let add_placeholder = |argument: Arg| {
+        let kind = NameKind::of_argument(&name, argument.get_id().as_str());
+        let placeholder = match (kind.and_then(|kind| kind.to_possible_value()), argument.get_value_hint()) {
+            (Some(kind), _) => format!(":{}", kind.get_name()),
+            (None, ValueHint::AnyPath | ValueHint::FilePath) => FILES.to_owned(),
+            (None, _) => return argument,
+        };
+        argument.add(ArgValueCompleter::new(move |_: &OsStr| vec![CompletionCandidate::new(&placeholder)]))
     };
-    command.mut_args(mark_files).mut_subcommands(leave_files_to_shell)
+    command.mut_args(add_placeholder).mut_subcommands(add_placeholders)
 }
 
 #[cfg(test)]
@@ -97,7 +133,7 @@ mod tests {
     }
 
     fn complete_line(line: &str) -> Vec<String> {
-        suggest(program(), &line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+        suggest_with_placeholders(program(), &line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
@@ -116,6 +152,14 @@ mod tests {
         // What follows is the value of the flag.
         assert_eq!(complete_line("enable-master --wait "), [""; 0]);
         assert_eq!(complete_line("enable-master --wait = 60 --f"), ["--force"]);
+    }
+
+    #[test]
+    fn names_are_selected_by_the_typed_word() {
+        let names = ["default/db", "shop/db"].map(str::to_owned);
+        assert_eq!(select_names(&names, "", ""), names);
+        assert_eq!(select_names(&names, "", "db"), ["db"]);
+        assert_eq!(select_names(&names, "--claim=", "--claim=s"), ["--claim=shop/db"]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::{ListParams, Patch};
-use problem_kinds::{FaultRegistry, ObjectFault};
+use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind, ProblemSeverity, scale_problem_delay};
 use serde_json::json;
 use tokio::sync::MutexGuard;
 use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_revision, read_backup_time};
@@ -31,6 +31,8 @@ pub(super) const RECORD_STORE_KEY: &str = "/bramble/backups";
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// After a power cut, a missed backup waits until the other nodes, the applications and the NAS have started.
 const START_DELAY: Duration = Duration::from_secs(600);
+/// A cluster that was off for days gets this time to make its missed backup. Until then, an overdue backup is only advice.
+const CATCH_UP_TIME: Duration = Duration::from_secs(2 * 3600);
 
 /// Returns when a test restore last succeeded, in seconds since 1970.
 pub fn read_test_restore_time(read_store: impl FnOnce(&str) -> Option<bytes::Bytes>) -> Option<i64> {
@@ -43,12 +45,14 @@ impl BackupService {
     pub async fn follow_schedule(self: &Arc<Self>, faults: &FaultRegistry) {
         let (service, started_at) = (self.clone(), Instant::now());
         let _finder = faults.add_finder(move || {
-            [
-                service.list_faults(),
-                service.list_gaps(),
-                list_unfinished_restores(service.cluster.create_store_lister()),
-            ]
-            .concat()
+            let is_catching_up = started_at.elapsed() < scale_problem_delay(CATCH_UP_TIME);
+            let lessen = |fault: ObjectFault| match is_catching_up && fault.is(ProblemKind::BackupOverdue) {
+                true => fault.with_severity(ProblemSeverity::Advice),
+                false => fault,
+            };
+            let faults = service.list_faults().into_iter().map(lessen).collect();
+            [faults, service.list_gaps(), list_unfinished_restores(service.cluster.create_store_lister())]
+                .concat()
         });
         loop {
             tokio::time::sleep(CLOCK_POLL_INTERVAL).await;

@@ -29,6 +29,7 @@ use crate::networking::sites::ingress_rules;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
+use crate::node::power_switch::PowerSwitch;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
@@ -176,6 +177,9 @@ impl NodeStarter<'_> {
             runtime.clone(),
             Arc::new(KubeletNetwork(pod_network.clone())),
         );
+        let (name, config) = (&self.state.member.name, self.config.clone());
+        let power_route =
+            PowerSwitch::start(self.plane, name, config, kubelet_server.clone(), runtime.clone());
         let self_test = NodeSelfTest {
             data_dir: self.config.data_dir.clone(),
             run_dir: self.config.run_dir.clone(),
@@ -193,7 +197,7 @@ impl NodeStarter<'_> {
             roster: self.plane.roster.clone(),
         };
         let volume_copies = self.start_volume_copies(&kubelet_server);
-        let routes = kubelet_server.router().merge(volume_copies.router());
+        let routes = kubelet_server.router().merge(volume_copies.router()).merge(power_route);
         let statistics =
             KubeletStatistics { kubelet: kubelet_server.clone(), volume_copies: volume_copies.clone() };
         self.spawner.spawn_until_shutdown(usage_report.clone().run(statistics));

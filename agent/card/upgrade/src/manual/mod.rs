@@ -16,6 +16,7 @@ mod watching;
 pub use directing::direct_manual_upgrades;
 pub use outcome::ClusterUpgradeOutcome;
 pub use record::{ManualUpgrade, ManualUpgradeResult};
+pub(crate) use request::ensure_no_other_upgrade;
 pub use request::{ManualUpgradeOptions, ManualUpgradePlan};
 pub use status::{ClusterUpgradeStatus, LastClusterUpgrade};
 pub use watching::{UpgradeEvent, UpgradeWatcher};

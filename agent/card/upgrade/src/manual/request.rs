@@ -180,7 +180,7 @@ impl ManualUpgrade {
 }
 
 /// Two directors could reboot two voters at the same time.
-pub(super) async fn ensure_no_other_upgrade(
+pub(crate) async fn ensure_no_other_upgrade(
     client: &ApiClient,
     nodes: &[Node],
     own_id: Option<u32>,

@@ -6,6 +6,7 @@
 //! grace periods start again.
 //!
 //! Only pods that another node can take are evicted within seconds. All others stay as long as upstream.
+//! During a planned stop of their node, all pods stay.
 
 pub(crate) mod evacuation;
 pub(crate) mod replacement;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use api_client::{
     ApiEvent,
-    node::is_node_ready,
+    node::{PLANNED_STOP_ANNOTATION, PLANNED_STOP_TIMEOUT, has_planned_stop, is_node_ready},
     taints::{
         DEFAULT_TOLERATION_SECONDS, NO_EXECUTE, NOT_READY_TAINT, TolerationPeriod, UNREACHABLE_TAINT,
         toleration_for,
@@ -109,6 +110,7 @@ fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
     if !is_status_written {
         outcome.writes.extend(update_node_taints(node, silent_start.is_some(), cx));
     }
+    expire_planned_stop(node, cx, &mut outcome);
     evict_pods(node, silent_start, &pods, cx, &mut outcome);
     evacuation::evacuate_node(node, &pods, cx, &mut outcome);
     if silent_start.is_some() && !outcome.writes.is_empty() {
@@ -118,6 +120,24 @@ fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
             .insert(0, ApiWrite::confirm_cached(cx.cluster, Lease::KIND, LEASE_NAMESPACE, node_name));
     }
     outcome
+}
+
+/// Makes a node that does not return from a planned stop count as failed. A time in the annotation would not do, because a
+/// Pi boots with the time of its shutdown, and its clock jumps later.
+fn expire_planned_stop(node: &Node, cx: &ReconcileContext<'_>, outcome: &mut ReconcileOutcome) {
+    let heartbeat = cx.cluster.heartbeats.get(node_name(node)).filter(|_| has_planned_stop(node));
+    let Some(since) = heartbeat.and_then(|heartbeat| heartbeat.not_ready_since) else { return };
+    let remaining_time = (since + PLANNED_STOP_TIMEOUT).saturating_duration_since(cx.now);
+    if remaining_time.is_zero() {
+        let patch = json!({"metadata": {"annotations": {PLANNED_STOP_ANNOTATION: null}}});
+        outcome.writes.push(ApiWrite::Patch {
+            target: TargetObject::from_object(node),
+            patch,
+            success_event: None,
+        });
+    } else {
+        outcome.requeue_within(remaining_time);
+    }
 }
 
 /// Sets all conditions of a silent node to Unknown.
@@ -209,6 +229,9 @@ fn evict_pods(
             continue;
         };
         let is_outage = [NOT_READY_TAINT, UNREACHABLE_TAINT].contains(&taint.key.as_str());
+        if is_outage && has_planned_stop(node) {
+            continue;
+        }
         // An eviction cannot help against a fault that all nodes share.
         if taint.key == NOT_READY_TAINT && !cx.cluster.nodes.all().any(is_node_ready) {
             continue;

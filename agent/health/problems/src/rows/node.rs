@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use api_client::node::{
-    SELF_TEST_FAILED_CONDITION, failed_self_test, is_node_ready, is_node_rebooting, node_condition,
+    SELF_TEST_FAILED_CONDITION, failed_self_test, has_planned_stop, is_node_ready, is_node_rebooting,
+    node_condition,
 };
 use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
@@ -68,6 +69,9 @@ pub struct NodeRow {
     /// True from the drain for an upgrade until the node has reported the result.
     #[serde(skip)]
     pub is_upgrading: bool,
+    /// True while `kube-config shutdown` or `kube-config reboot` stops the node, until it is ready again or overdue.
+    #[serde(skip)]
+    pub has_planned_stop: bool,
     #[serde(skip)]
     pub labels: Labels,
 }
@@ -88,6 +92,10 @@ impl NodeRow {
             Some(allocatable) => format!("{requested} of {}", format_size(allocatable)),
             None => requested,
         }
+    }
+
+    pub fn is_restart_expected(&self) -> bool {
+        self.is_upgrading || self.has_planned_stop
     }
 
     pub fn status_style(&self) -> StatusStyle {
@@ -145,6 +153,7 @@ impl TableRow for NodeRow {
             is_cordoned: unschedulable,
             has_failed_self_test: failed_self_test(node).is_some(),
             is_upgrading,
+            has_planned_stop: has_planned_stop(node),
             labels: node.metadata.labels.clone().unwrap_or_default(),
             update_available: update.map(|version| sanitize_name(version)),
         }

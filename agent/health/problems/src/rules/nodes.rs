@@ -39,8 +39,8 @@ const CLUSTER_WIDE_KINDS: [ProblemKind; 4] = [
 /// Needs no object of the API, which is unavailable without a leader.
 pub(super) fn add_leader_problem(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     let ProblemSources { cache, raft, machines, now, .. } = *sources;
-    let is_upgrading = |name: &String| cache.nodes.get("", name).is_some_and(|node| node.is_upgrading);
-    let is_planned = matches!(&raft.voters[..], [voter] if is_upgrading(voter))
+    let is_restarting = |name: &String| cache.nodes.get("", name).is_some_and(NodeRow::is_restart_expected);
+    let is_planned = matches!(&raft.voters[..], [voter] if is_restarting(voter))
         && ObjectTime(cache.leaderless_since()).is_within(MAX_UPGRADE_DOWNTIME, now);
     // A leader has refused a removed node, whose owner must not start a second cluster from its copy.
     let is_removed = machines
@@ -60,7 +60,7 @@ pub(super) fn add_majority_problem(problems: &mut ProblemCollector, sources: &Pr
     let ProblemSources { cache, raft, now, .. } = *sources;
     let voters = raft.voters.iter().filter_map(|name| cache.nodes.get("", name));
     let silent_voters =
-        voters.filter(|node| node.trouble == Some(NodeTrouble::Silent) && !is_planned_upgrade(node, now));
+        voters.filter(|node| node.trouble == Some(NodeTrouble::Silent) && !is_planned_absence(node, now));
     let names = Vec::from_iter(silent_voters.clone().map(|node| node.name.as_str()));
     if raft.leader.is_some()
         && let Some(mut diagnosis) = diagnose_voters(raft.voters.len(), &names)
@@ -85,8 +85,8 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector, sources: &Probl
                 && fault.is(ProblemKind::DuplicateNodeAddress)
                 && fault.name == node.name
         });
-        let cause = if is_planned_upgrade(node, now) && !(node.ready && has_overdue_pod) {
-            ProblemCause::PlannedUpgrade
+        let cause = if is_planned_absence(node, now) && !(node.ready && has_overdue_pod) {
+            ProblemCause::PlannedAbsence
         } else if let Some((reporter, fault)) = duplicate_address {
             super::reported::add_reported_problem(problems, reporter, fault)
         } else if let Some((reason, diagnosis)) = diagnose_node_with_volumes(node, &pods, sources) {
@@ -117,11 +117,12 @@ pub(super) fn add_node_problems(problems: &mut ProblemCollector, sources: &Probl
 
 pub(super) fn add_machine_problems(problems: &mut ProblemCollector, sources: &ProblemSources<'_>) {
     for machine in sources.machines.machines() {
-        let is_upgrading = sources.cache.nodes.get("", &machine.name).is_some_and(|node| node.is_upgrading);
+        let is_restarting =
+            sources.cache.nodes.get("", &machine.name).is_some_and(NodeRow::is_restart_expected);
         for condition in machine.conditions() {
             let Some(diagnosis) = condition.problem else { continue };
             let mut diagnosis = locate_remedy(diagnosis, &condition.check, &machine.name);
-            if (is_upgrading && machine.is_start_fault(&condition.check))
+            if (is_restarting && machine.is_start_fault(&condition.check))
                 || machine.is_symptom_of_failed_disk(&condition.check)
             {
                 continue;
@@ -188,9 +189,9 @@ pub fn needs_stored_volumes(cache: &ClusterCache, machines: &MachineCache) -> bo
             .any(|fault| fault.is(ProblemKind::DiskFull))
 }
 
-fn is_planned_upgrade(node: &NodeRow, now: Timestamp) -> bool {
+fn is_planned_absence(node: &NodeRow, now: Timestamp) -> bool {
     let is_restarting = !node.ready && node.ready_transition_time.is_within(MAX_UPGRADE_DOWNTIME, now);
-    node.is_upgrading && (node.trouble.is_none() || is_restarting)
+    node.has_planned_stop || (node.is_upgrading && (node.trouble.is_none() || is_restarting))
 }
 
 /// Returns the reason for the problem's id, and the diagnosis. A cordon is intended unless pods wait for the node.
@@ -291,8 +292,10 @@ fn find_waiting_pods(cache: &ClusterCache) -> BTreeMap<&str, Vec<&PodRow>> {
 
 fn find_blocking_node<'a>(cache: &'a ClusterCache, pod: &'a PodRow) -> Option<&'a str> {
     if !pod.node_name.is_empty() {
-        let has_trouble = || cache.nodes.get("", &pod.node_name).is_some_and(|node| node.trouble.is_some());
-        let is_blocked = cache.is_pod_down(pod) || (pod.status == "Evicted" && has_trouble());
+        let node = cache.nodes.get("", &pod.node_name);
+        let is_blocked = cache.is_pod_down(pod)
+            || (pod.status == "Evicted" && node.is_some_and(|node| node.trouble.is_some()))
+            || (pod.is_active() && node.is_some_and(|node| node.has_planned_stop));
         return is_blocked.then_some(pod.node_name.as_str());
     }
     // A pod has no diagnosis until the scheduler has refused it.

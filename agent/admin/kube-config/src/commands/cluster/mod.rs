@@ -9,6 +9,7 @@ pub(crate) mod healthy;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod notify;
+pub(crate) mod power;
 pub(crate) mod services;
 pub(crate) mod upgrade;
 pub(crate) mod volume;

@@ -163,6 +163,19 @@ fn silent_node_becomes_unknown_loses_its_pods_and_recovers() {
 }
 
 #[test]
+fn pods_stay_during_a_planned_stop_until_it_expires() {
+    let mut fixture = NodeFixture::new();
+    let annotations = json!({super::PLANNED_STOP_ANNOTATION: "true"});
+    fixture.sim.edit::<Node>("", "n1", |v| v["metadata"]["annotations"] = annotations.clone());
+    fixture.run_with_healthy_second_node(0..=600);
+    assert_eq!(fixture.ready_status(), "Unknown");
+    assert_eq!(fixture.pod_names(), ["daemon", "ending", "plain"]);
+    fixture.run_with_healthy_second_node(601..=611);
+    assert!(!super::has_planned_stop(&fixture.sim.get::<Node>("", "n1").unwrap()));
+    assert_eq!(fixture.pod_names(), ["daemon"]);
+}
+
+#[test]
 fn stateful_set_pod_on_silent_node_is_not_deleted_by_force() {
     let mut fixture = NodeFixture::new();
     let owner = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "u", "controller": true}]);

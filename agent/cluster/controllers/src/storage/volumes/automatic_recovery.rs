@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::node::{failed_self_test, has_failed_disk, is_node_ready};
+use api_client::node::{failed_self_test, has_failed_disk, has_planned_stop, is_node_ready};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ResourceExt;
@@ -42,6 +42,10 @@ fn time_until_recovery(volume: &LocalVolume, cluster: &CachedCluster<'_>) -> Opt
         return Some((failing_since(object, cx)? + limit).saturating_duration_since(cx.now));
     }
     let last_heartbeat = cx.cluster.heartbeats.get(node).filter(|_| !is_node_ready(object))?.last_change;
+    if has_planned_stop(object) {
+        // The end of a planned stop causes no reconcile of the volume.
+        return Some(FAILED_RECOVERY_DELAY);
+    }
     let silent_since =
         cx.cluster.monitoring_resumed.map_or(last_heartbeat, |resumed| resumed.max(last_heartbeat));
     Some((silent_since + limit).saturating_duration_since(cx.now))

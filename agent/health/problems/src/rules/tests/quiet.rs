@@ -34,6 +34,22 @@ fn cordoned_node_is_off_on_purpose_unless_it_reboots_or_stops_an_application() {
 }
 
 #[test]
+fn planned_stop_is_no_problem_whatever_the_clock_says() {
+    let mut cluster = ClusterFixture::with_application();
+    let mut stopped_pod = pod(Some("b"), json!({ "phase": "Running" }));
+    stopped_pod["metadata"]["creationTimestamp"] = json!(minutes_ago(30_000));
+    cluster.put::<PodRow>("app-old", stopped_pod);
+    for ready in ["True", "Unknown", "False"] {
+        let mut node = node(ready, 20_000);
+        cluster.put_node("b", node.clone());
+        assert_ne!(cluster.ids(), NO_PROBLEMS, "{ready}");
+        node["metadata"]["annotations"] = json!({ "bramble.io/planned-stop": "true" });
+        cluster.put_node("b", node);
+        assert_eq!(cluster.ids(), NO_PROBLEMS, "{ready}");
+    }
+}
+
+#[test]
 fn equal_advice_is_one_entry_that_keeps_the_mutes_of_its_objects() {
     let (mut cluster, mut ledger) = (ClusterFixture::new(), LedgerReport::default());
     let advice = |name| object_fault("Ingress", name, "KeepsWarning").with_severity(Advice);

@@ -217,6 +217,25 @@ fn recovery_is_automatic_only_on_request() {
     assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "c");
 }
 
+#[test]
+fn planned_stop_postpones_an_automatic_recovery() {
+    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
+    let mut sim = cluster_with_volume(&["a", "b"], &settings, None);
+    settle(&mut sim);
+    for (mark, is_recovered) in
+        [(json!({api_client::node::PLANNED_STOP_ANNOTATION: "true"}), false), (json!({}), true)]
+    {
+        sim.edit::<Node>("", "a", |node| {
+            node["metadata"]["annotations"] = mark.clone();
+            node["status"]["conditions"][0]["status"] = json!("Unknown");
+        });
+        let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", "pvc-1"));
+        let later = now + std::time::Duration::from_secs(120);
+        let writes = run_reconcile(&sim.cluster_state(now), &key, &test_config(), later, 1).writes;
+        assert_eq!(writes.iter().any(|write| matches!(write, ApiWrite::Perform(_))), is_recovered);
+    }
+}
+
 /// Returns the nodes of both volumes after node `a` was deleted. The first claim also has a mistake in a setting.
 fn recover_application(spec: Value, media_settings: Option<Value>) -> Vec<String> {
     let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
