@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
+/// The label of the master. Its value is empty, as with kubeadm.
+pub const MASTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// The ConfigMap in `kube-system` that names the master. All nodes may read it.
+pub const MASTER_CONFIG_MAP: &str = "bramble-master";
 /// The well-known label that excludes a node from load balancers.
 pub const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 

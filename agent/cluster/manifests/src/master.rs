@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
+use api_client::node::{MASTER_CONFIG_MAP, MASTER_LABEL};
 use api_client::watch::{ListWatch, ObjectEvent};
 use api_client::{ApiClient, NodeEventRecorder, ResourceApi};
 use k8s_openapi::api::core::v1::Node;
@@ -17,11 +18,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::directory::{FAULT_DELAY, MAX_RETRY_DELAY, ManifestDirectory, ManifestDirectoryKind, log_failure};
-use crate::master_record::{
-    MASTER_CONFIG_MAP, MasterCandidate, MasterRecord, StoredMasterRecord, config_maps,
-};
+use crate::master_record::{MasterCandidate, MasterRecord, StoredMasterRecord, config_maps};
 
-pub const MASTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The first attempts of a new node fail until its Node and the namespace `kube-system` exist.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A node that starts without a leader has to learn its role soon after the election.

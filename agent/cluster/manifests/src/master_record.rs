@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::mem;
 
+use api_client::node::MASTER_CONFIG_MAP;
 use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 
 use crate::source::INVENTORY_NAMESPACE;
 
-/// All nodes may read this ConfigMap in `kube-system`.
-pub const MASTER_CONFIG_MAP: &str = "bramble-master";
 const RECORD_KEY: &str = "record";
 
 /// What a node knows about itself.

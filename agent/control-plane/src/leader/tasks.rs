@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api_client::node::MASTER_CONFIG_MAP;
 use certificate_rules::SiteSnapshot;
 use cluster::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
 use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
@@ -262,7 +263,7 @@ impl LeaderTasks {
 
     /// Lets another node take the duties of a master that has left, or has been offline for as long as a voter may be.
     async fn vacate_lost_master(&self, watch: &mut MasterWatch) {
-        let record = self.store.get(&format!("{SYSTEM_CONFIG_MAP_PREFIX}{}", manifests::MASTER_CONFIG_MAP));
+        let record = self.store.get(&format!("{SYSTEM_CONFIG_MAP_PREFIX}{MASTER_CONFIG_MAP}"));
         let Some(name) = record.and_then(|record| manifests::parse_master_name(&record.value)) else {
             return;
         };

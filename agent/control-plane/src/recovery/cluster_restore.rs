@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use api_client::node::MASTER_LABEL;
 use bytes::Bytes;
 use cluster::backup::StateBackup;
 use cluster::member_roster::MEMBER_KEY_PREFIX;
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use cluster::pki::{self, CertificateAndKey};
-use manifests::MASTER_LABEL;
 use serde_json::Value;
 use store::{KeyspaceSnapshot, KvRecord, Revision};
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use api_client::node::EXCLUDE_NODE_LABEL;
+use api_client::node::{EXCLUDE_NODE_LABEL, MASTER_LABEL};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use store::{Kv, KvWrite, Precondition};
@@ -23,7 +23,6 @@ const CARD_DOMAINS: [&str; 4] =
     ["node.kubernetes.io", "beta.kubernetes.io", "kubelet.kubernetes.io", NODE_RESTRICTION_DOMAIN];
 /// Each kubelet sets these labels. Volumes find their node by the first label.
 const KUBELET_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os", "kubernetes.io/arch"];
-const MASTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// What the next node of the same name gets.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use agent_socket::BackupSnapshot;
+use api_client::node::{MASTER_CONFIG_MAP, MASTER_LABEL};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube_core::ResourceExt;
 use local_volumes::{AWAITED_DATA_PREFIX, awaited_data_annotation};
@@ -23,7 +24,6 @@ pub(crate) const NODE_PREFIX: &str = "/registry/core/nodes/";
 pub(super) const NAMESPACE_KEY: &str = "/registry/core/namespaces/kube-system";
 const CONFIG_MAP_PREFIX: &str = "/registry/core/configmaps/kube-system/";
 const RESTORE_ANNOTATION: &str = "bramble.io/last-restore";
-const MASTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// A leader of an earlier version does not renew the inventory.
 const MAX_INVENTORY_AGE_SECONDS: i64 = 3600;
 
@@ -207,8 +207,11 @@ fn move_volumes(records: &mut [KvRecord], restore: &LastRestore) {
 }
 
 /// Without the master's list of applied files, the restoring node would apply each file again, and thereby undo the
-/// changes that the owner has made with kubectl.
+/// changes that the owner has made with kubectl. A state up to release 25db34d3 has no record that names this list.
 fn hand_over_manifests(records: &mut [KvRecord], restore: &LastRestore) {
+    if records.iter().any(|record| record.key.strip_prefix(CONFIG_MAP_PREFIX) == Some(MASTER_CONFIG_MAP)) {
+        return;
+    }
     for source in ["manifests", "static"] {
         let [old_name, new_name] =
             [&restore.master, &restore.restoring_node].map(|node| format!("bramble-{source}-{node}"));

@@ -413,7 +413,7 @@ impl NodeStarter<'_> {
         let settings = &self.state.settings;
         let mut labels = self.config.labels.clone();
         if self.state.first {
-            labels.insert(manifests::MASTER_LABEL.into(), String::new());
+            labels.insert(api_client::node::MASTER_LABEL.into(), String::new());
         }
         Ok(kubelet::KubeletConfig {
             node_name: self.state.member.name.clone(),
