@@ -125,7 +125,9 @@ fn check_handovers(cluster: &TestCluster) {
     cluster.run(1, "kubectl patch configmap one --type merge -p '{\"data\":{\"a\":\"changed\"}}'");
     cluster.run(1, &format!("touch {DIRECTORY}/three.yaml.skip"));
     write_manifest(cluster, "three.yaml", &config_map("skipped", "x"));
-    [2, 3].map(|node| write_manifest_on(cluster, node, "ignored.yaml", &config_map("ignored", "x")));
+    for node in [2, 3] {
+        write_manifest_on(cluster, node, "ignored.yaml", &config_map("ignored", "x"));
+    }
     let expected = [2, 3].map(|node| format!("File/manifests-on-node{node}/InvalidManifest"));
     cluster.wait_until_ok("only the files on the workers are problems", |cluster| {
         let ids = list_problems_of_files(cluster).unwrap_or_default();
