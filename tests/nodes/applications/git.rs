@@ -21,7 +21,7 @@ fn shop_objects() -> Value {
     let metadata = |name: &str| json!({"name": name, "namespace": "shop"});
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}});
     let script = "test -e /data/password || echo $password >/data/password; exec sleep 9999";
-    let database = json!({"name": "db", "image": "node1.local:5000/db:1", "command": ["sh", "-c", script],
+    let database = json!({"name": "db", "image": "bramble.local:5000/db:1", "command": ["sh", "-c", script],
         "envFrom": [{"secretRef": {"name": "generated"}}], "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
     let mut photo_claim = claim.clone();
     (photo_claim["storageClassName"], photo_claim["volumeName"]) = (json!(""), json!("photos"));
