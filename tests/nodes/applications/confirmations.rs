@@ -39,6 +39,14 @@ fn list_named_objects(question: &str) -> Vec<&str> {
 
 fn check_addons(cluster: &TestCluster) {
     cluster.run(1, "kubectl cordon node1 && kube-config enable-addon traefik monitoring");
+    for (words, names) in [
+        ("disable-addon ''", "monitoring\ntraefik"),
+        ("volume move monitoring/g", "monitoring/grafana"),
+        ("volume restore data --node=n", "--node=node1"),
+    ] {
+        cluster.wait_for_stdout(1, &format!("kube-config complete -- {words}"), names);
+    }
+    assert_eq!(cluster.run(1, "setpriv --reuid 1000 kube-config complete -- revoke-node '' 2>&1"), "");
     cluster.run(1, "kubectl -n monitoring create secret generic mine");
     let middleware = json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware",
         "metadata": {"name": "login"}, "spec": {"compress": {}}});

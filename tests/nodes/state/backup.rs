@@ -171,6 +171,11 @@ fn messages_name_the_way_back_after_the_master_got_a_new_card() {
     let join = |node| format!("kube-config enable-worker {}", cluster.node_address(node));
     let error = cluster.expect_failure(1, &join(2));
     assert!(error.contains("finds no leader") && error.contains("kube-config info"), "{error}");
+    cluster.run(2, "kube-config kubeconfig --list > output 2>&1 & echo $! > pid");
+    cluster.wait_for_success(2, "cat output; grep -q 'Waiting for a majority' output");
+    cluster.run(2, "kill $(cat pid)");
+    assert!(cluster.expect_failure(2, "kube-config addons").contains("majority: node2 finds no leader"));
+    assert_eq!(cluster.run(2, "kube-config complete -- revoke-node '' 2>&1"), "");
     let info = cluster.try_run(2, "kube-config info").stdout;
     assert!(info.contains("only voter, node1") && info.contains("enable-master --from-copy"), "{info}");
 

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 use agent_socket::{
@@ -10,7 +11,7 @@ use agent_socket::{
 };
 use api_client::ApiClient;
 use data_disk::DataLocks;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::host::systemd_service::{has_systemd, is_service_installed};
 use crate::output::progress_printer::call_agent_and_print;
@@ -79,27 +80,54 @@ pub(crate) async fn request_agent_info(socket: &Path) -> Result<AgentInfo, Agent
     Ok(agent_socket::request_agent_info(socket).await?)
 }
 
-/// Runs beside a command, and tells the user once if the cluster has no leader. Requests to the API are repeated for minutes
-/// then, so the command would seem to hang.
-pub(crate) async fn announce_missing_majority(socket: PathBuf) {
-    let mut was_leaderless = false;
-    // A node that is in no cluster waits for no majority.
-    while let Ok(info @ AgentInfo { raft: Some(_), .. }) = request_agent_info(&socket).await {
-        if info.leader.is_none() && was_leaderless {
-            let voters =
-                if info.voters.is_empty() { String::new() } else { format!(" ({})", info.voters.join(", ")) };
-            // `eprintln` would end a command whose terminal was closed.
-            let _ = writeln!(
-                io::stderr(),
-                "Waiting for a majority: {} finds no leader. More than half of the voters{voters} have to run. \
-                 `kube-config info` says what to do.",
-                info.node
-            );
-            return;
+/// Runs a command, and tells the user once if the cluster has no leader. Some requests are repeated for minutes then, so that
+/// the command seems to hang. Others fail with an error of the connection, which does not name the cause.
+pub(crate) async fn with_majority_notice<T>(
+    socket: &Path,
+    command: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut command = pin!(command);
+    let notice = tokio::select! {
+        result = &mut command => {
+            if result.is_err() && let Some(notice) = describe_missing_majority(socket).await {
+                print_notice(&format!("The cluster has no majority: {notice}"));
+            }
+            return result;
         }
-        was_leaderless = info.leader.is_none();
-        sleep(if was_leaderless { ELECTION_TIME } else { LEADER_CHECK_INTERVAL }).await;
+        notice = wait_for_missing_majority(socket) => notice,
+    };
+    print_notice(&format!("Waiting for a majority: {notice}"));
+    command.await
+}
+
+async fn wait_for_missing_majority(socket: &Path) -> String {
+    // A command that begins outside of a cluster, such as a restore, waits only for its own first election.
+    if !request_agent_info(socket).await.is_ok_and(|info| info.role.is_in_cluster()) {
+        std::future::pending::<()>().await;
     }
+    loop {
+        if describe_missing_majority(socket).await.is_some() {
+            sleep(ELECTION_TIME).await;
+            if let Some(notice) = describe_missing_majority(socket).await {
+                return notice;
+            }
+        }
+        sleep(LEADER_CHECK_INTERVAL).await;
+    }
+}
+
+async fn describe_missing_majority(socket: &Path) -> Option<String> {
+    let info = timeout(LEADER_CHECK_INTERVAL, request_agent_info(socket)).await.ok()?.ok()?;
+    let voters =
+        if info.voters.is_empty() { String::new() } else { format!(" ({})", info.voters.join(", ")) };
+    let remedy =
+        format!("More than half of the voters{voters} have to run. `kube-config info` says what to do.");
+    (info.raft.is_some() && info.leader.is_none()).then(|| format!("{} finds no leader. {remedy}", info.node))
+}
+
+/// `eprintln` would end a command whose terminal was closed.
+fn print_notice(text: &str) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Works on every node that may vote. The credentials stay in memory.

@@ -18,7 +18,7 @@ use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
 use serde_json::json;
 
-use crate::agent_request::{AgentCommandError, announce_missing_majority, post_to_agent};
+use crate::agent_request::{AgentCommandError, post_to_agent, with_majority_notice};
 use crate::commands::cluster::{
     access, addons, addresses, certificates, disable_node, healthy, image, info, notify, power, services,
     upgrade, volume,
@@ -339,10 +339,11 @@ fn require_root(cli: &Cli, args: &[OsString]) -> Result<()> {
 
 fn run(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let command = Box::pin(run_command(cli, functions));
     if cli.command.may_wait_for_majority() {
-        runtime.spawn(announce_missing_majority(cli.socket.clone()));
+        return runtime.block_on(with_majority_notice(&cli.socket, command));
     }
-    runtime.block_on(run_command(cli, functions))
+    runtime.block_on(command)
 }
 
 async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {

@@ -29,7 +29,7 @@ pub(super) enum NameKind {
 impl NameKind {
     pub(super) fn of_argument(command: &str, argument: &str) -> Option<Self> {
         Some(match (command, argument) {
-            (_, "claim" | "claims") | ("export", "copy") => Self::Claim,
+            (_, "claim") | ("export", "copy") => Self::Claim,
             (_, "node") | ("revoke-node", "name") | ("recover", "from") => Self::Node,
             ("enable-addon", "names") => Self::DisabledAddon,
             ("disable-addon", "names") => Self::EnabledAddon,
