@@ -71,6 +71,8 @@ pub enum PowerError {
     NoAnswer(String),
     #[error("{0} does not know this request: upgrade it first")]
     OldAgent(String),
+    #[error("{node} refuses: {reason}")]
+    Refused { node: String, reason: String },
     #[error("the request to {node} has failed")]
     Request {
         node: String,
@@ -275,6 +277,9 @@ impl PowerDirector {
         match timeout(REQUEST_TIMEOUT, send).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(source)) if source.status_code() == Some(404) => Err(PowerError::OldAgent(node)),
+            Ok(Err(ApiError::Status(status))) if status.code == 409 => {
+                Err(PowerError::Refused { node, reason: status.message })
+            }
             Ok(Err(source)) => Err(PowerError::Request { node, source }),
             Err(_) => Err(PowerError::NoAnswer(node)),
         }

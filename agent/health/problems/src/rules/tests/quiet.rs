@@ -42,10 +42,10 @@ fn planned_stop_is_no_problem_whatever_the_clock_says() {
     for ready in ["True", "Unknown", "False"] {
         let mut node = node(ready, 20_000);
         cluster.put_node("b", node.clone());
-        assert_ne!(cluster.ids(), NO_PROBLEMS, "{ready}");
+        assert_ne!(cluster.ids(), [""; 0], "{ready}");
         node["metadata"]["annotations"] = json!({ "bramble.io/planned-stop": "true" });
         cluster.put_node("b", node);
-        assert_eq!(cluster.ids(), NO_PROBLEMS, "{ready}");
+        assert_eq!(cluster.ids(), [""; 0], "{ready}");
     }
 }
 
