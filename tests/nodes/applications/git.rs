@@ -172,7 +172,8 @@ fn cluster_is_rebuilt_from_git_with_its_data_and_its_home_ca() {
     cluster.run(1, "kube-config volume restore notes --key key.txt --yes");
     cluster.wait_for_stdout("lan", &open_site, "Milk\n");
 
-    cluster.wait_for_success(1, "kube-config info | grep 'choose an empty directory'");
+    cluster.wait_for_success(1, "kube-config info | grep 'The settings for backups cannot be applied'");
+    cluster.wait_for_success(1, "kubectl get clustersettings | grep 'choose an empty directory'");
     let old_target = secrets.split_inclusive('\n').find(|line| line.contains("RESTIC_REPOSITORY")).unwrap();
     fs::write(directory.join("clone/secrets.yaml"), adapt(&secrets.replace(old_target, new_target))).unwrap();
     run_in_checkout(cluster, "clone", &format!("{commit}{apply}"));

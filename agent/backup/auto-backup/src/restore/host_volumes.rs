@@ -1,6 +1,7 @@
 //! Restores hand-made volumes. Their directories are the owner's, so a restore fills only a directory without data.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use agent_socket::{BackupSnapshot, ClaimName};
 use anyhow::{Context, Result, bail, ensure};
@@ -28,6 +29,10 @@ use crate::rules::snapshots::format_local_time;
 use crate::service::BackupService;
 use crate::service::node_data::{ensure_application_path, read_restore_notes};
 use crate::service::source::BackupSource;
+
+/// The API forgets a pod without a grace period before the node has unmounted the pod's volumes.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(15);
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) async fn find_hand_made_volume(
     command: &VolumeCommand<'_>,
@@ -92,6 +97,16 @@ impl BackupSource<'_> {
         let needs_disk = awaited.as_ref().is_some_and(|data| data.is_on_separate_disk);
         let (directories, directory) =
             (VolumeDirectories::new(&self.service.sources.data_dir), path.to_owned());
+        let wait_for_unmount = move || {
+            let started_at = Instant::now();
+            while directories.pods_using(&directory).next().is_some()
+                && started_at.elapsed() < UNMOUNT_TIMEOUT
+            {
+                std::thread::sleep(UNMOUNT_POLL_INTERVAL);
+            }
+            (directories, directory)
+        };
+        let (directories, directory) = sys::run_blocking(wait_for_unmount).await;
         sys::run_file_operation(path, move || ensure_directory_is_free(&directories, &directory, needs_disk))
             .await??;
         if awaited.is_none() {
