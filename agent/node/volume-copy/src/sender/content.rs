@@ -198,7 +198,10 @@ impl ContentSender {
         for index in indexes {
             self.check_pause_limits()?;
             let length = read(index, &mut block)?;
-            self.channel.progress.set(self.channel.progress.done_bytes + length as u64);
+            // A short listing or link needs no disk space, so counting it would exceed the total.
+            if length == BLOCK_BYTES {
+                self.channel.progress.set(self.channel.progress.done_bytes + length as u64);
+            }
             let (hash, position) = (hash_block(self.seed, &block), (index % SEGMENT_BLOCKS) as usize);
             if hash == *segment.hashes.get(position).unwrap_or(&segment.remainder) {
                 continue;
