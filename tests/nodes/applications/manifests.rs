@@ -128,7 +128,7 @@ fn check_handovers(cluster: &TestCluster) {
     for node in [2, 3] {
         write_manifest_on(cluster, node, "ignored.yaml", &config_map("ignored", "x"));
     }
-    let expected = [2, 3].map(|node| format!("File/manifests-on-node{node}/InvalidManifest"));
+    let expected = [2, 3].map(|node| format!("reported/File/manifests-on-node{node}/InvalidManifest"));
     cluster.wait_until_ok("only the files on the workers are problems", |cluster| {
         let ids = list_problems_of_files(cluster).unwrap_or_default();
         (ids == expected).then_some(()).ok_or_else(|| format!("{ids:?}"))

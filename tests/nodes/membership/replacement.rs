@@ -106,7 +106,7 @@ impl Household {
     }
 
     fn request(&self, path: &str) -> String {
-        format!("{CURL} -H 'Host: app.example' http://{}/{path}", self.address)
+        format!("{CURL} --fail --max-time 10 -H 'Host: app.example' http://{}/{path}", self.address)
     }
 
     /// The writer ends with the cluster's directory.
