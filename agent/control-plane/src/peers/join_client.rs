@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use agent_socket::CommandErrorCode;
+use agent_socket::{CommandError, CommandErrorCode};
 use anyhow::{Context, Result, bail, ensure};
 use axum::body::Body;
 use base64::Engine;
@@ -78,6 +78,10 @@ impl JoinClient {
             let error = OutdatedAgentError::Cluster(self.server_address);
             bail!(CommandErrorCode::JoinRefused.with_message(error.to_string()));
         }
+        // A node without a leader closes the connection after this answer, so the next request would not learn the reason.
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            bail!(self.describe_refusal(response.body()));
+        }
         Ok(())
     }
 
@@ -131,13 +135,16 @@ impl JoinClient {
     }
 
     async fn send_request(&mut self, request: Request<Body>) -> Result<Vec<u8>> {
-        let host = self.server_address;
         let (head, body) = self.fetch(request).await?.into_parts();
         if !head.status.is_success() {
-            let text: String =
-                String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(300).collect();
-            bail!(CommandErrorCode::JoinRefused.with_message(format!("{host} refuses: {text}")));
+            bail!(self.describe_refusal(&body));
         }
         Ok(body.to_vec())
+    }
+
+    fn describe_refusal(&self, body: &[u8]) -> CommandError {
+        let text: String =
+            String::from_utf8_lossy(body).chars().filter(|c| !c.is_control()).take(300).collect();
+        CommandErrorCode::JoinRefused.with_message(format!("{} refuses: {text}", self.server_address))
     }
 }
