@@ -16,7 +16,7 @@ pub const BYTE_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, PartialEq, Eq)]
 pub enum ProgressMessage {
     Text(String),
-    /// Replaces the previous numbers. `None` says that no transfer is measured any more.
+    /// Replaces the previous numbers. `None` says that the measured transfer has ended.
     Bytes(Option<ByteProgress>),
 }
 
