@@ -151,6 +151,78 @@ fn check_failed_card(master: &mut Guest, worker: &mut Guest) -> Result<()> {
     worker.wait_for_count("cat /sys/fs/ext4/vda4/errors_count", 0, MINUTE)
 }
 
+/// Only a card has a systemd that really stops the machine.
+#[test]
+#[ignore = "slow: hack/test --release"]
+fn x86_cluster_reboots_and_switches_off_on_command() -> Result<()> {
+    let switch = VirtualSwitch::new()?;
+    let mut master = create_node(&switch, 5, "master")?;
+    let mut worker = create_node(&switch, 6, "worker 10.9.0.5")?;
+    let result = check_planned_stops(&mut master, &mut worker);
+    let journal = "cat /root/command.log; journalctl -b -u bramble --no-pager | tail -n 30";
+    let result = with_output_on_error(result, &mut worker, journal);
+    with_output_on_error(result, &mut master, &format!("{journal}; kube-config info"))
+}
+
+fn check_planned_stops(master: &mut Guest, worker: &mut Guest) -> Result<()> {
+    const VOLUME: &str = "/var/lib/bramble/volumes/pvc-*";
+    const READ_UID: &str = "kubectl get pod writer -o jsonpath={.metadata.uid}; echo";
+    const COUNT_MARKS: &str =
+        "kubectl get nodes -o json | grep -c -e '\"bramble.io/planned-stop' -e unschedulable";
+    boot_cards([master, worker])?;
+    master.wait_for_success("kubectl get node/node6 serviceaccount/default", WAIT_TIMEOUT)?;
+    load_hello_image(worker)?;
+    let mut objects = pod_and_claim();
+    let spec = &mut objects["items"][1]["spec"];
+    spec["nodeSelector"]["kubernetes.io/hostname"] = json!("node6");
+    spec["tolerations"] = json!([]);
+    spec["terminationGracePeriodSeconds"] = json!(120);
+    spec["containers"][0]["command"][2] = json!(
+        "exec 3<> <(:); trap 'while [ -e /data/hold ]; do read -t 1 -u 3; done; echo last-write >>/data/stops; exit' TERM; \
+         echo >>/data/starts; while :; do read -t 1 -u 3; done"
+    );
+    master.write_file("/root/objects.json", &objects.to_string())?;
+    master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
+    let wait_for_start = |master: &mut Guest, worker: &mut Guest, count| {
+        worker.wait_for_count(&format!("cat {VOLUME}/starts | wc -l"), count, WAIT_TIMEOUT)?;
+        master.wait_for_count(COUNT_MARKS, 0, WAIT_TIMEOUT)?;
+        master.run_successfully(READ_UID, WAIT_TIMEOUT)
+    };
+    let uid = wait_for_start(master, worker, 1)?;
+
+    // The pod starts again after Ctrl+C.
+    worker.run_successfully(&format!("(cd {VOLUME} && touch hold)"), MINUTE)?;
+    master.run_successfully("{ kube-config shutdown --yes >/root/command.log 2>&1 & }", MINUTE)?;
+    master.wait_for_count(COUNT_MARKS, 2, WAIT_TIMEOUT)?;
+    master
+        .run_successfully("kill -INT $! && ! wait $! && grep interrupted /root/command.log", WAIT_TIMEOUT)?;
+    worker.run_successfully(&format!("rm {VOLUME}/hold"), MINUTE)?;
+    assert_eq!(wait_for_start(master, worker, 2)?, uid);
+
+    // The command outlives its terminal.
+    master.run_successfully("{ kube-config reboot --all >/root/command.log 2>&1 & }", MINUTE)?;
+    master.wait_for_success("grep 'node6: rebooting' /root/command.log && kill -HUP $!", WAIT_TIMEOUT)?;
+    worker.wait_for_reboot(WAIT_TIMEOUT)?;
+    master.wait_for_reboot(WAIT_TIMEOUT)?;
+    assert_eq!(wait_for_start(master, worker, 3)?, uid);
+
+    worker.run_successfully("kube-config shutdown --yes", WAIT_TIMEOUT)?;
+    worker.wait_until_off()?;
+    master.wait_for_reboot(WAIT_TIMEOUT)?;
+    // The worker is late. Its copy has the write of each stop, and its absence is no problem.
+    master.wait_for_count("kube-config volume export data - | grep -ac last-write", 3, WAIT_TIMEOUT)?;
+    master.wait_for_output("kubectl get node node6", "NotReady", WAIT_TIMEOUT)?;
+    let info = master.wait_for_json("kube-config info --json", WAIT_TIMEOUT, |info| {
+        info["clusterProblems"]["isComplete"] == true
+    })?;
+    let problems = info["clusterProblems"]["problems"].to_string();
+    assert!(!problems.contains("node6") && !problems.contains("writer"), "{problems}");
+    worker.power_on()?;
+    worker.wait_for_shell()?;
+    assert_eq!(wait_for_start(master, worker, 4)?, uid);
+    Ok(())
+}
+
 fn boot_cards(mut guests: [&mut Guest; 2]) -> Result<()> {
     guests.iter_mut().try_for_each(|guest| guest.power_on())?;
     for guest in guests {
