@@ -92,6 +92,16 @@ pub enum PowerError {
     Incomplete(Vec<String>),
 }
 
+impl PowerError {
+    /// Whether the node may have lost its power, in contrast to a refusal.
+    fn is_silence(&self) -> bool {
+        match self {
+            Self::Request { source, .. } => source.status_code().is_none_or(|code| code >= 500),
+            error => matches!(error, Self::NoAnswer(_)),
+        }
+    }
+}
+
 pub struct PowerDirector {
     /// Has the rights of an administrator.
     pub client: ApiClient,
@@ -102,7 +112,7 @@ pub struct PowerDirector {
 }
 
 impl PowerDirector {
-    /// Stops all pods, updates the copies of the volumes, and switches the nodes off. A failed copy does not keep the
+    /// Stops all pods, updates the copies of the volumes, and switches the nodes off. A failed or slow copy and a silent node do not keep the
     /// cluster on, because a UPS may be running out.
     pub async fn shut_down(&self, interruption: impl Future<Output = ()>) -> Result<(), PowerError> {
         let all_nodes = list_nodes(&self.client).await?;
@@ -112,7 +122,7 @@ impl PowerDirector {
         for (node, check) in all_nodes.iter().zip(checks) {
             match check {
                 Ok(_) => nodes.push(node),
-                Err(error) if is_node_ready(node) => return Err(error),
+                Err(error) if is_node_ready(node) && !error.is_silence() => return Err(error),
                 Err(error) => exceptions.push(describe_remaining_node(node, &error)),
             }
         }
@@ -136,7 +146,12 @@ impl PowerDirector {
 
     /// Returns a line for each copy that has failed.
     async fn stop_pods_and_copy_volumes(&self, nodes: &[&Node]) -> Result<Vec<String>, PowerError> {
-        let stop_pods = || try_join_all(nodes.iter().map(|node| self.send(node, PowerAction::StopPods)));
+        // A node that stays silent fails the last request too, and is reported then.
+        let stop_pods_of = async |node: &&Node| match self.send(node, PowerAction::StopPods).await {
+            Err(error) if error.is_silence() => Ok(true),
+            result => result,
+        };
+        let stop_pods = || try_join_all(nodes.iter().map(&stop_pods_of));
         self.progress.report("Stopping all pods");
         while stop_pods().await?.contains(&false) {
             sleep(POLL_INTERVAL).await;
@@ -163,7 +178,8 @@ impl PowerDirector {
         let copies = volumes.filter(|volume| volume.copy_interval.is_some()).map(async |volume| {
             let (claim, copy_node) = (&volume.claim, volume.copy_node.as_ref()?);
             self.progress.report(format!("Copying {claim} to {copy_node}"));
-            let error = self.copy_volume(&volume).await.err()?;
+            let result = timeout(PLANNED_STOP_TIMEOUT, self.copy_volume(&volume)).await;
+            let error = result.unwrap_or_else(|_| Err(PowerError::TimedOut("the copy".to_owned()))).err()?;
             Some(format!("{claim} has no fresh copy: {}", format_error_chain(&error)))
         });
         Ok(join_all(copies).await.into_iter().flatten().collect())

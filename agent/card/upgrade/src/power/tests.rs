@@ -26,6 +26,8 @@ struct FakeCluster {
     /// These nodes answer 404.
     old_agents: Vec<&'static str>,
     dead_nodes: Vec<&'static str>,
+    /// `c` loses its power during the copy, and its Node stays ready.
+    loses_node: bool,
     copy_failure: Option<&'static str>,
     /// The agent of `b` restarts during the copy.
     loses_lease: bool,
@@ -68,6 +70,9 @@ impl FakeCluster {
             ["persistentvolumes"] => list(vec![volume_with_copy()]),
             ["nodes", name, "proxy", ..] if self.old_agents.contains(&name) => return Err(404),
             ["nodes", name, "proxy", ..] if self.dead_nodes.contains(&name) => return Err(502),
+            ["nodes", "c", "proxy", ..] if self.loses_node && self.time_since("b copy").is_some() => {
+                return Err(502);
+            }
             ["nodes", name, "proxy", "power"] => {
                 let action = serde_json::from_slice::<PowerRequest>(body).unwrap().action;
                 if action != PowerAction::Check {
@@ -152,6 +157,11 @@ async fn shutdown_goes_on_without_a_dead_node_and_fails_with_its_exceptions() {
     let (error, requests) = cluster.shut_down(pending()).await;
     assert_eq!(requests, "a StopPods, b StopPods, b copy, a PowerOff, b PowerOff");
     assert!(error.contains("If c is on") && error.contains("d/data has no fresh copy: c is off"), "{error}");
+
+    let (error, requests) =
+        FakeCluster { loses_node: true, ..FakeCluster::default() }.shut_down(pending()).await;
+    assert_eq!(requests, format!("{STOP_PODS}, b copy, a PowerOff, b PowerOff"));
+    assert!(error.contains("If c is on"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
