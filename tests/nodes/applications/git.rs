@@ -149,6 +149,7 @@ fn cluster_is_rebuilt_from_git_with_its_data_and_its_home_ca() {
     cluster.wait_for_stdout("lan", &format!("{curl} -k https://notes.local/"), "No notes\n");
     cluster.expect_failure("lan", &open_site);
     assert_eq!(cluster.kubectl_get("-n shop pvc exports")["status"]["phase"], "Pending");
+    let new_password = cluster.kubectl_get("-n shop secret generated")["data"].clone();
     let key = fs::read_to_string(directory.join("recovery-key.txt")).unwrap();
     cluster.write_file("key.txt", &key);
     for refused in ["enable --key key.txt", "restore key.txt"] {
@@ -160,6 +161,8 @@ fn cluster_is_rebuilt_from_git_with_its_data_and_its_home_ca() {
     assert!(output.contains("shop: secret/generated") && !output.contains("skip"), "{output}");
     cluster.wait_for_stdout("lan", &open_site, "Milk\n");
     cluster.wait_for_stdout(1, READ_ROWS, "order\n");
+    assert_eq!(cluster.kubectl_get("-n shop secret generated-replaced-1")["data"], new_password);
+    cluster.run(1, "kubectl -n kube-system get secret bramble-home-ca-replaced");
     cluster.wait_for_stdout(1, "kubectl -n shop exec album -- cat /data/photo", "cat\n");
     let report = "ls /var/lib/bramble/volumes/*/report";
     assert!((1..=3).any(|node| cluster.try_run(node, report).code == 0));
@@ -169,6 +172,12 @@ fn cluster_is_rebuilt_from_git_with_its_data_and_its_home_ca() {
     let output = run_in_checkout(cluster, "clone", restore);
     assert!(!output.contains("replace") && !output.contains("Stopping"), "{output}");
     assert_eq!(cluster.run("lan", &open_site), "Bread\n");
+    cluster.run(1, "kubectl -n shop delete pvc exports");
+    let output = try_in_checkout(cluster, "clone", restore);
+    assert!(
+        output.code == 1 && output.stderr.contains("not restored: shop: persistentvolumeclaim/exports"),
+        "{output:?}"
+    );
     cluster.run(1, "kube-config volume restore notes --key key.txt --yes");
     cluster.wait_for_stdout("lan", &open_site, "Milk\n");
 

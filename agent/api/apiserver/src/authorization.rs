@@ -371,30 +371,6 @@ pub(crate) fn volume_references_secret(volume: &Value, namespace: &str, name: &s
     references.any(|reference| reference["namespace"] == namespace && reference["name"] == name)
 }
 
-/// Reports whether any field of a pod spec refers to this Secret, ConfigMap, claim or service account.
-pub(crate) fn pod_references_object(spec: &Value, plural: &str, name: &str) -> bool {
-    if plural == "serviceaccounts" {
-        return str_at(spec, "/serviceAccountName") == name;
-    }
-    let has_name = |v: &Value| ["name", "secretName", "claimName"].iter().any(|field| v[*field] == name);
-    has_matching_field(spec, &|key, value| {
-        resources::referenced_plural(key) == Some(plural)
-            && (has_name(value) || value.as_array().is_some_and(|all| all.iter().any(has_name)))
-    })
-}
-
-/// Reports whether any field at any depth matches. The recursion ends, because the API limits the nesting of
-/// objects.
-fn has_matching_field(value: &Value, is_match: &dyn Fn(&str, &Value) -> bool) -> bool {
-    match value {
-        Value::Object(map) => {
-            map.iter().any(|(key, value)| is_match(key, value) || has_matching_field(value, is_match))
-        }
-        Value::Array(items) => items.iter().any(|item| has_matching_field(item, is_match)),
-        _ => false,
-    }
-}
-
 pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 const SETTINGS_CONFIG_MAPS: [&str; 4] =
     ["bramble-certificates", "bramble-master", "bramble-registry", "coredns-custom"];
@@ -402,6 +378,8 @@ const REGISTRY_API_GROUP: &str = "registry.bramble.io";
 
 #[cfg(test)]
 mod tests {
+    use resources::pod_references_object;
+
     use super::*;
 
     fn node_user() -> User {

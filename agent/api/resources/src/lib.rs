@@ -34,7 +34,7 @@ pub use kinds::{
     validate_ephemeral_containers_update, validate_pod_resize, validate_service_addresses,
 };
 pub use rules::disruption::{DISRUPTION_TARGET, Disruption};
-pub use rules::object_references::{ObjectReferenceField, find_object_reference, referenced_plural};
+pub use rules::object_references::{ObjectReferenceField, find_object_reference, pod_references_object};
 pub use rules::pod_trimming::{shrink_list, shrink_pod_spec, trim_pod_for_cache};
 pub use validation::status_causes::{StatusCause, join_field_path, truncate_str};
 pub use values::percent_encoding::percent_decode;

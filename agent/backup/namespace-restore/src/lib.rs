@@ -22,7 +22,7 @@ mod writer;
 
 pub use error::NamespaceRestoreError;
 pub use marker::RestoreMarker;
-pub use object::MARKER_NAME;
+pub use object::{MARKER_NAME, RESTORED_ANNOTATION};
 pub use plan::NamespacePlan;
 pub use plan::claims::{PlannedHostVolume, PlannedVolume, RestorableVolumes};
 pub use saved::SavedNamespace;

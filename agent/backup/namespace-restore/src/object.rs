@@ -10,8 +10,8 @@ pub(crate) type GroupResource<'a> = (&'a str, &'a str);
 
 /// The name of the ResourceQuota that marks an unfinished restore.
 pub const MARKER_NAME: &str = resources::rules::failure_texts::UNFINISHED_RESTORE;
-/// The ID of the snapshot that a restore has given to a claim.
-pub(crate) const RESTORED_ANNOTATION: &str = "bramble.io/restored-backup";
+/// Marks a claim that has got a backup. A restore of a namespace sets the ID of the snapshot.
+pub const RESTORED_ANNOTATION: &str = "bramble.io/restored-backup";
 pub(crate) const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 pub(crate) const HELM_GROUP: &str = "helm.cattle.io";
 pub(crate) const CLAIMS: GroupResource<'_> = ("core", "persistentvolumeclaims");

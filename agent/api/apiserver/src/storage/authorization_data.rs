@@ -9,8 +9,7 @@ use serde_json::Value;
 use super::traefik_secrets::TraefikSecrets;
 use super::{ObjectStorage, json_string_finder};
 use crate::authorization::{
-    AuthorizationData, RBAC_GROUP, User, is_ephemeral_claim_of_pod, pod_references_object,
-    volume_references_secret,
+    AuthorizationData, RBAC_GROUP, User, is_ephemeral_claim_of_pod, volume_references_secret,
 };
 use crate::object::{array_at, str_at};
 
@@ -124,7 +123,7 @@ impl ObjectStorage {
                 // The node chooses the content of its mirror pods, so their references must not count.
                 str_at(&pod, "/spec/nodeName") == node
                     && pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror").is_none()
-                    && (pod_references_object(&pod["spec"], plural, name)
+                    && (resources::pod_references_object(&pod["spec"], plural, name)
                         || (is_claim && is_ephemeral_claim_of_pod(&pod, name)))
             })
     }

@@ -38,11 +38,6 @@ pub enum ProtobufDecodeError {
     TooBig,
 }
 
-/// Whether a body starts with the prefix of Kubernetes' protobuf encoding.
-pub fn is_protobuf(body: &[u8]) -> bool {
-    body.starts_with(ENVELOPE_PREFIX)
-}
-
 /// Decodes a body to a JSON object with `apiVersion` and `kind`. The object gets no defaults and is not
 /// validated.
 pub fn decode_object(body: &[u8]) -> Result<Value, ProtobufDecodeError> {

@@ -32,8 +32,32 @@ pub struct ObjectReferenceField {
 }
 
 /// Returns the plural of the kind to which fields of this name refer: `secrets` for `secretKeyRef`.
-pub fn referenced_plural(field: &str) -> Option<&'static str> {
+fn referenced_plural(field: &str) -> Option<&'static str> {
     REFERENCE_FIELDS.iter().find(|(name, _)| *name == field).map(|(_, plural)| *plural)
+}
+
+/// Reports whether any field of a pod spec refers to this Secret, ConfigMap, claim or service account.
+pub fn pod_references_object(spec: &Value, plural: &str, name: &str) -> bool {
+    if plural == "serviceaccounts" {
+        return crate::str_at(spec, "/serviceAccountName") == name;
+    }
+    let has_name = |v: &Value| ["name", "secretName", "claimName"].iter().any(|field| v[*field] == name);
+    has_matching_field(spec, &|key, value| {
+        referenced_plural(key) == Some(plural)
+            && (has_name(value) || value.as_array().is_some_and(|all| all.iter().any(has_name)))
+    })
+}
+
+/// Reports whether any field at any depth matches. The recursion ends, because the API limits the nesting of
+/// objects.
+fn has_matching_field(value: &Value, is_match: &dyn Fn(&str, &Value) -> bool) -> bool {
+    match value {
+        Value::Object(map) => {
+            map.iter().any(|(key, value)| is_match(key, value) || has_matching_field(value, is_match))
+        }
+        Value::Array(items) => items.iter().any(|item| has_matching_field(item, is_match)),
+        _ => false,
+    }
 }
 
 /// Returns the first field of a pod spec that refers to an API object. The recursion ends, because the nesting of

@@ -13,6 +13,7 @@ use super::report::RestoreReport;
 use crate::node_data::restored_state::annotate_state;
 use crate::node_data::sources::NodeDataSources;
 use crate::repository::session::ResticHost;
+use crate::rules::download::RestoreScope;
 use crate::rules::recovery_key::RecoveryKey;
 use crate::rules::selection::select_companion;
 use crate::rules::snapshots::format_local_time;
@@ -172,7 +173,10 @@ impl BackupService {
         }
         match (survey.data_of(volume).find(|data| data.is_usable()), snapshot) {
             (None, Some(snapshot)) => {
-                let lost = self.own_source().restore_snapshot(command, claim, snapshot, node).await?;
+                let lost = self
+                    .own_source()
+                    .replace_volume(command, claim, snapshot, node, RestoreScope::Volume)
+                    .await?;
                 report.has_restored = true;
                 if !lost.is_empty() {
                     self.record_lost_files(snapshot, &lost).await?;

@@ -10,6 +10,8 @@ use home_ca::HomeCa;
 use k8s_openapi::api::core::v1::Secret;
 use namespace_restore::ClusterObjects;
 
+pub(super) const REPLACED_CA_SECRET: &str = "bramble-home-ca-replaced";
+
 pub(super) struct StoredHomeCa {
     entries: BTreeMap<String, String>,
     pub fingerprint: String,
@@ -28,7 +30,12 @@ impl StoredHomeCa {
     }
 
     /// Returns what happens next.
-    pub(super) async fn install(&self, client: &ApiClient) -> Result<&'static str> {
+    pub(super) async fn install(&self, client: &ApiClient, present: Option<&Self>) -> Result<&'static str> {
+        if let Some(present) = present {
+            write_referenced_secret(client, REPLACED_CA_SECRET, &present.entries)
+                .await
+                .context("cannot keep the present home CA")?;
+        }
         write_referenced_secret(client, HOME_CA_SECRET, &self.entries)
             .await
             .context("cannot store the home CA")?;

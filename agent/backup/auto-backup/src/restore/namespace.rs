@@ -21,7 +21,7 @@ use sys::{format_error_chain, format_size, unix_now};
 use volume_commands::VolumeCommand;
 
 use super::choices::{report_companion, select_backup};
-use super::home_ca::StoredHomeCa;
+use super::home_ca::{REPLACED_CA_SECRET, StoredHomeCa};
 use super::host_volumes::record_awaited_data;
 use super::images::ImageRestore;
 use super::objects::{StateDecoder, decode_objects};
@@ -57,6 +57,7 @@ struct RestorePlan<'a> {
     images: Option<ImageRestore>,
     /// `None` if the cluster already has the saved CA.
     home_ca: Option<StoredHomeCa>,
+    present_ca: Option<StoredHomeCa>,
 }
 
 /// The restore of one namespace while its marker exists.
@@ -77,7 +78,7 @@ impl NamespaceRestore<'_> {
             true => self.source().list_without_interrupting(progress).await?,
             false => self.source().list(progress).await?,
         };
-        let RestorePlan { state, namespaces, images, home_ca } = self.create_plan(&snapshots).await?;
+        let RestorePlan { state, namespaces, images, home_ca, .. } = self.create_plan(&snapshots).await?;
         let has_changes =
             namespaces.iter().any(NamespacePlan::has_changes) || images.is_some() || home_ca.is_some();
         let mut steps = Vec::new();
@@ -109,7 +110,10 @@ impl NamespaceRestore<'_> {
             add_step(
                 "replace",
                 "the home CA".to_owned(),
-                &format!("devices have to trust {}", ca.fingerprint),
+                &format!(
+                    "devices have to trust {}. The Secret {REPLACED_CA_SECRET} keeps the present CA",
+                    ca.fingerprint
+                ),
             );
         }
         Ok(NamespacePlanSummary { backup_id: state.id.clone(), backup_time: state.time, has_changes, steps })
@@ -127,7 +131,7 @@ impl NamespaceRestore<'_> {
                 writer.update_marker(marker).await?;
             }
             if let Some(ca) = &plan.home_ca {
-                progress.report(ca.install(client).await?);
+                progress.report(ca.install(client, plan.present_ca.as_ref()).await?);
             }
             if let Some(images) = &plan.images {
                 losses.extend(
@@ -154,13 +158,14 @@ impl NamespaceRestore<'_> {
             );
         }
         let has_exceptions = plan.namespaces.iter().any(NamespacePlan::has_exceptions);
+        let pods = if work.is_empty() { "" } else { ". The pods start within a minute" };
         for namespace in work {
             losses.extend(self.finish(namespace, plan.state).await);
         }
         ensure!(losses.is_empty(), "the pods can start, but not everything is back:\n{}", losses.join("\n"));
         let exception = if has_exceptions { ", except for what the plan keeps or skips" } else { "" };
         progress.report(format!(
-            "Restored from the backup of {}{exception}. The pods start within a minute",
+            "Restored from the backup of {}{exception}{pods}",
             format_local_time(plan.state.time)
         ));
         Ok(())
@@ -208,7 +213,8 @@ impl NamespaceRestore<'_> {
             for name in &names {
                 let marker = RestoreMarker::find(&objects, name)
                     .filter(|marker| marker.disqualifies_backup(state.time));
-                if !is_exact && marker.is_some() {
+                // One abandoned restore must not give all namespaces older data.
+                if !is_exact && marker.is_some() && !request.namespaces.is_empty() {
                     progress.report(format!(
                         "Leaving out the {backup}, which was made during a restore of {name}"
                     ));
@@ -263,14 +269,17 @@ impl NamespaceRestore<'_> {
                     }
                 }
                 result => {
-                    let present_ca = StoredHomeCa::find(&present).map(|ca| ca.fingerprint);
+                    let present_ca = StoredHomeCa::find(&present);
                     return Ok(RestorePlan {
                         state,
                         namespaces: result?,
                         images: request
                             .restores_images
                             .then(|| ImageRestore::plan(snapshots, state, &objects, &present)),
-                        home_ca: home_ca.filter(|ca| present_ca.as_ref() != Some(&ca.fingerprint)),
+                        home_ca: home_ca.filter(|ca| {
+                            present_ca.as_ref().is_none_or(|own| own.fingerprint != ca.fingerprint)
+                        }),
+                        present_ca,
                     });
                 }
             }
@@ -461,13 +470,15 @@ impl NamespaceRestore<'_> {
 fn unfinished_restore_remedy(namespace: &str, marker: &RestoreMarker) -> Remedy {
     // Users of the namespace can change the marker, and the text is shown without a sign-in.
     let backup_id: String = marker.backup_id.chars().filter(char::is_ascii_hexdigit).take(8).collect();
-    let restore = RemedyCommand::new(match (marker.uses_key, marker.fills_claims) {
-        (_, true) => "kube-config auto-backup restore --key FILE --claims --namespace",
-        (true, false) => "kube-config auto-backup restore --key FILE --namespace",
-        (false, false) => "kube-config auto-backup restore --namespace",
-    })
-    .arg(namespace);
-    Remedy::new().run("If the restore no longer runs, continue it", restore.arg("--at").arg(backup_id)).run(
+    let restore = RemedyCommand::new("kube-config auto-backup restore --namespace").arg(namespace);
+    let remedy = match marker.uses_key {
+        // The command may also have had images and other namespaces to restore.
+        true => Remedy::new()
+            .advise("If the restore no longer runs, repeat your `auto-backup restore` with all its options"),
+        false => Remedy::new()
+            .run("If the restore no longer runs, continue it", restore.arg("--at").arg(backup_id)),
+    };
+    remedy.run(
         "If you give up the restore, start the pods with the data that they have now",
         RemedyCommand::kubectl(namespace, "delete quota").arg(MARKER_NAME),
     )

@@ -5,6 +5,11 @@ use std::path::Path;
 
 use agent_socket::{BackupLosses, BackupSnapshot, ClaimName, VolumeRestoreRequest};
 use anyhow::{Context, Result, bail, ensure};
+use api_client::ResourceApi;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube_core::params::Patch;
+use namespace_restore::RESTORED_ANNOTATION;
+use serde_json::json;
 use volume_commands::VolumeCommand;
 
 use super::choices::select_backup;
@@ -24,6 +29,17 @@ impl BackupService {
     ) -> Result<()> {
         self.own_source().restore_volume(command, request).await
     }
+}
+
+/// Keeps a later `auto-backup restore --claims` from replacing the files that the claim has got since.
+async fn mark_as_restored(command: &VolumeCommand<'_>, claim: &ClaimName) -> Result<()> {
+    let claims = ResourceApi::<PersistentVolumeClaim>::namespaced(command.client.clone(), &claim.namespace);
+    let patch = json!({"metadata": {"annotations": {RESTORED_ANNOTATION: "volume restore"}}});
+    claims
+        .patch(&claim.name, &Patch::Merge(patch))
+        .await
+        .with_context(|| format!("cannot mark {claim} as restored"))?;
+    Ok(())
 }
 
 impl BackupSource<'_> {
@@ -48,7 +64,14 @@ impl BackupSource<'_> {
             VolumeRestoreRequest::WithKey { key, request } => {
                 let key = RecoveryKey::parse_read_only(key)?;
                 let source = BackupSource { service: self.service, key: Some(&key) };
-                return Box::pin(source.restore_volume(command, request)).await;
+                let result = Box::pin(source.restore_volume(command, request)).await;
+                if let VolumeRestoreRequest::Restore { claim, .. }
+                | VolumeRestoreRequest::Overwrite { claim, .. } = &**request
+                    && result.as_ref().err().is_none_or(anyhow::Error::is::<LostFiles>)
+                {
+                    mark_as_restored(command, claim).await?;
+                }
+                return result;
             }
         };
         if let Some(node) = node {
@@ -144,17 +167,7 @@ impl BackupSource<'_> {
         Ok(lost)
     }
 
-    pub(super) async fn restore_snapshot(
-        &self,
-        command: &VolumeCommand<'_>,
-        claim: &ClaimName,
-        snapshot: &BackupSnapshot,
-        node: &str,
-    ) -> Result<BackupLosses> {
-        self.replace_volume(command, claim, snapshot, node, RestoreScope::Volume).await
-    }
-
-    async fn replace_volume(
+    pub(super) async fn replace_volume(
         &self,
         command: &VolumeCommand<'_>,
         claim: &ClaimName,

@@ -24,19 +24,6 @@ pub(super) enum DownloadReply {
 }
 
 impl BackupService {
-    /// Returns the name of the former volume, and the files that the download lacks.
-    pub(crate) async fn request_download(
-        &self,
-        request: DownloadRequest,
-        progress: &ProgressReporter,
-    ) -> Result<(String, BackupLosses)> {
-        let download = self.ask_leader(LeaderRequest::Download(Box::new(request)), progress);
-        Ok(match self.with_progress(progress, download).await? {
-            DownloadReply::Intact(name) => (name, BackupLosses::default()),
-            DownloadReply::Damaged(name, lost) => (name, lost),
-        })
-    }
-
     pub(super) async fn download_on_node(
         &self,
         request: DownloadRequest,

@@ -81,12 +81,15 @@ impl BackupSource<'_> {
         request: DownloadRequest,
         progress: &ProgressReporter,
     ) -> Result<(String, BackupLosses)> {
-        let Some(target) = self.target_of_key() else {
-            return self.service.request_download(request, progress).await;
+        let download = async {
+            let Some(target) = self.target_of_key() else {
+                return self.service.ask_leader(LeaderRequest::Download(Box::new(request)), progress).await;
+            };
+            let node = request.node.clone();
+            self.service
+                .ask_node(&node, NodeRequest::DownloadVolume(NodeDownload { target, request }), progress)
+                .await
         };
-        let node = request.node.clone();
-        let request = NodeRequest::DownloadVolume(NodeDownload { target, request });
-        let download = self.service.ask_node(&node, request, progress);
         Ok(match self.service.with_progress(progress, download).await? {
             DownloadReply::Intact(name) => (name, BackupLosses::default()),
             DownloadReply::Damaged(name, lost) => (name, lost),

@@ -384,6 +384,11 @@ fn filling_restores_generated_passwords_and_leaves_the_objects_of_git() {
                 json!({"metadata": {"annotations": {MANIFEST_ANNOTATION: "a.yaml"}}}),
                 password,
             ),
+            secret(
+                "applied",
+                json!({"metadata": {"managedFields": [{"manager": "kubectl", "operation": "Apply"}]}}),
+                password,
+            ),
             secret("release", json!({"type": "helm.sh/release.v1"}), password),
             secret("site", json!({"type": "kubernetes.io/tls"}), password),
         ]
@@ -396,7 +401,18 @@ fn filling_restores_generated_passwords_and_leaves_the_objects_of_git() {
     let (plan, steps) = list_filling_steps(&saved, &present);
     assert_eq!(
         steps,
-        ["change secret/generated", "create secret/typed", "keep secret/declared", "fill saved"]
+        [
+            "change secret/generated",
+            "create secret/generated-replaced-1",
+            "create secret/typed",
+            "keep secret/applied",
+            "keep secret/declared",
+            "fill saved"
+        ]
+    );
+    assert_eq!(
+        find_manifest(&plan, "generated-replaced-1")["data"],
+        json!({"password": "new", "added": "new"})
     );
     assert_eq!(find_manifest(&plan, "generated")["data"], json!({"password": "old", "added": "new"}));
 }
@@ -410,8 +426,35 @@ fn filling_creates_only_the_claims_of_replicas() {
     let steps = Vec::from_iter(steps.iter().map(|step| step.replace("persistentvolumeclaim/", "")));
     assert_eq!(
         steps,
-        ["create saved-db-1", "skip saved-db-2", "skip saved-dropped", "skip unsaved", "fill saved-db-1"]
+        ["create saved-db-1", "keep unsaved", "skip saved-db-2", "skip saved-dropped", "fill saved-db-1"]
     );
+}
+
+#[test]
+fn later_filling_leaves_the_passwords_of_filled_claims() {
+    let secret = |name: &str, password: &str| {
+        object(&format!("core/Secret/wiki/{name}"), json!({"data": {"password": password}}))
+    };
+    let pod = |claim: &str, secrets: &[&str]| {
+        let mut volumes = Vec::from_iter(secrets.iter().map(|name| json!({"secret": {"secretName": name}})));
+        volumes.push(json!({"persistentVolumeClaim": {"claimName": claim}}));
+        object(&format!("core/Pod/wiki/{claim}"), json!({"spec": {"volumes": volumes}}))
+    };
+    let claims = ["saved-early", "saved-late"];
+    let mut saved = [claims.map(claim), claims.map(local_volume)].concat();
+    let mut present = saved.clone();
+    // The earlier restore has used another backup.
+    present[0].value["metadata"]["annotations"] = json!({crate::object::RESTORED_ANNOTATION: "0f"});
+    saved.extend(["rotated", "shared", "late", "revoked"].map(|name| secret(name, "old")));
+    present.extend(["rotated", "shared", "late"].map(|name| secret(name, "new")));
+    present.extend([pod("saved-early", &["rotated", "shared"]), pod("saved-late", &["shared", "late"])]);
+    let expected = [
+        "change secret/late",
+        "create secret/late-replaced-1",
+        "done persistentvolumeclaim/saved-early",
+        "fill saved-late",
+    ];
+    assert_eq!(list_filling_steps(&saved, &present).1, expected);
 }
 
 #[test]

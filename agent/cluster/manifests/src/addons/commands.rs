@@ -62,13 +62,16 @@ pub async fn run_addon_command(
     Ok(())
 }
 
-/// Fails only for a wrong name. An add-on can also be disabled while a part of the API does not answer.
+/// Fails only for a wrong or listed name. An add-on can also be disabled while a part of the API does not answer.
 pub async fn find_addon_losses(
     client: &ApiClient,
     names: &[String],
 ) -> Result<AddonLosses, AddonCommandError> {
-    let mut objects = Vec::new();
-    for addon in find_addons(names, false)? {
+    let (mut objects, addons) = (Vec::new(), find_addons(names, false)?);
+    if let Err(error @ AddonCommandError::Listed(_)) = ensure_not_listed(client, &addons).await {
+        return Err(error);
+    }
+    for addon in addons {
         match addon.find_losses(client).await {
             Ok(losses) => objects.extend(losses),
             Err(error) => return Ok(AddonLosses::Unknown { reason: error.to_string() }),

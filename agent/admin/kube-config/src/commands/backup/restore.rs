@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use agent_socket::{
     AutoBackupRequest, AutoRestoreRequest, NamespacePlanQuery, NamespacePlanSummary, NamespaceRestoreRequest,
 };
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use auto_backup::format_local_time;
 use clap::{ArgGroup, Args};
 
@@ -104,6 +104,14 @@ pub(super) async fn run(
         // Another backup may have been made while the user read the plan.
         post_to_agent(socket, &NamespaceRestoreRequest { at: Some(plan.backup_id), ..query.restore }).await?;
     }
+    let skipped = Vec::from_iter(
+        plan.steps.iter().filter(|step| step.action == "skip").map(|step| step.object.as_str()),
+    );
+    ensure!(
+        !args.claims || args.dry_run || skipped.is_empty(),
+        "these claims have data in the backup, and were not restored: {}. The plan says why. Keep the backups until you have all your data",
+        skipped.join(", ")
+    );
     Ok(())
 }
 
@@ -125,6 +133,9 @@ fn print_plan(plan: &NamespacePlanSummary) {
     let backup = format!("the backup {} of {}", plan.backup_id, format_local_time(plan.backup_time));
     match plan.has_changes {
         true => println!("The plan restores from {backup}:"),
+        false if plan.steps.iter().any(|step| step.action == "skip") => {
+            println!("The plan changes nothing, and uses {backup}:")
+        }
         false => println!("There is nothing to restore from {backup}. --at selects another backup"),
     }
     let rows = plan.steps.iter().map(|step| [&step.action, &step.object, &step.note].map(String::clone));

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{AddonQuery, MuteRequest, ProblemQuery, call_agent};
+use agent_socket::{AddonQuery, MuteRequest, ProblemQuery, VolumeQuery, call_agent};
 use anyhow::Result;
 use api_client::ResourceApi;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
@@ -19,6 +19,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum NameKind {
     Claim,
+    DeletedClaim,
     Node,
     DisabledAddon,
     EnabledAddon,
@@ -29,6 +30,7 @@ pub(super) enum NameKind {
 impl NameKind {
     pub(super) fn of_argument(command: &str, argument: &str) -> Option<Self> {
         Some(match (command, argument) {
+            ("undelete", "claim" | "from") => Self::DeletedClaim,
             (_, "claim") | ("export", "copy") => Self::Claim,
             (_, "node") | ("revoke-node", "name") | ("recover", "from") => Self::Node,
             ("enable-addon", "names") => Self::DisabledAddon,
@@ -56,6 +58,10 @@ impl NameKind {
                 claims
                     .map(|claim| format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any()))
                     .collect()
+            }
+            Self::DeletedClaim => {
+                let volumes = call_agent(socket, &VolumeQuery::List, |_| {}).await?.deleted;
+                volumes.into_iter().filter_map(|volume| volume.claim).collect()
             }
             Self::Node => {
                 let api = ResourceApi::<Node>::all(connect_as_administrator(socket).await?);

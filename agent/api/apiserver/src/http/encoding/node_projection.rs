@@ -200,7 +200,7 @@ impl NodeProjection {
         self.mask.parse(json).or_else(|| {
             // An object of an earlier version can have a null where the mask expects fields.
             let mut object = serde_json::from_slice(json).ok()?;
-            remove_nulls(&mut object);
+            resources::encoding::yaml::remove_null_fields(&mut object);
             self.mask.parse(&serde_json::to_vec(&object).ok()?)
         })
     }
@@ -226,17 +226,6 @@ fn remove_termination_messages(object: &mut Value) {
 }
 
 /// The recursion ends, because the parser limits the nesting of objects.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
