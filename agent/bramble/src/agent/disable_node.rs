@@ -78,6 +78,8 @@ impl NodeAgent {
         self.delete_cluster_files()?;
         if let (LeaveOutcome::Left { are_images_copied }, None) = (outcome, last_state) {
             state_copies::delete_all_copies(&self.files.state_copies_directory())?;
+            manifests::delete_unchanged_copies(&self.config.data_dir)
+                .context("cannot delete the copy of the manifests")?;
             if are_images_copied {
                 cluster_images::delete_registry_content(&self.config.data_dir)?;
             }

@@ -17,6 +17,7 @@ use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind, Remedy};
 use sys::{Backoff, DirectoryWatch};
 use tokio::time::{Instant, sleep};
 
+pub use self::handover::delete_unchanged_copies;
 pub(crate) use self::scan::ManifestDirectoryKind;
 use self::scan::{DirectoryContent, DirectoryIdentity, read_directory};
 use crate::master_record::{DirectoryUse, MasterCandidate, StoredMasterRecord};
@@ -25,6 +26,8 @@ use crate::{ManifestProblem, ManifestSource, PendingDeletions};
 /// Pauses after a failure. They double after each.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// A scan stores the copy again if its Secrets were deleted, and writes nothing otherwise.
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// From this pause on, a failure is more than the start or the election of a leader.
 const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// An object can need a definition that a chart in the same directory installs first.
@@ -99,6 +102,7 @@ impl ManifestDirectory<'_> {
             tokio::select! {
                 () = state.watch.changed() => backoff.reset(),
                 () = sleep(retry_delay), if needs_retry => {}
+                () = sleep(COPY_CHECK_INTERVAL), if is_master => {}
                 () = sys::sleep_until_deadline(state.pending_deletions.next_scan_time()) => {}
             }
         }

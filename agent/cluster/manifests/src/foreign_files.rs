@@ -43,10 +43,19 @@ impl ForeignFiles {
                     file: file.path.clone(),
                     message: format!(
                         "the field {name} has no effect, because each file is applied as it is: \
-                         replace the directory by the output of `kubectl kustomize`, or remove the field"
+                         replace the directory by the output of `kubectl kustomize`, or delete the field after the patch files"
                     ),
                     is_temporary: false,
                 }));
+            } else if is_kustomization(path) && !is_readable(&file.content) {
+                // A patch that is applied as a manifest removes the other fields of its object.
+                foreign.paths.insert(directory.to_owned());
+                let message = "the file has a mistake, so new files in its directory are not applied: they may be its patches";
+                foreign.problems.push(ManifestProblem {
+                    file: file.path.clone(),
+                    message: message.to_owned(),
+                    is_temporary: false,
+                });
             }
         }
         foreign
@@ -70,10 +79,21 @@ impl ForeignFiles {
     }
 }
 
+fn is_kustomization(path: &Path) -> bool {
+    KUSTOMIZATION_FILES.iter().any(|name| path.ends_with(name))
+}
+
+fn is_readable(content: &FileContent) -> bool {
+    match content {
+        FileContent::Text(text) => read_documents(text).iter().all(Result::is_ok),
+        FileContent::Ignored => true,
+        FileContent::Unreadable { .. } => false,
+    }
+}
+
 /// Returns the content of `kustomization.yaml`. Flux has a kind of the same name, which is an object.
 pub fn read_kustomization(path: &Path, text: &str) -> Option<Value> {
-    let document =
-        KUSTOMIZATION_FILES.iter().any(|name| path.ends_with(name)).then(|| read_document(text))?;
+    let document = is_kustomization(path).then(|| read_document(text))?;
     Some(document.ok()?.value).filter(|value| !str_at(value, "/apiVersion").contains("fluxcd.io"))
 }
 

@@ -262,6 +262,11 @@ mod tests {
         assert_eq!(files, ["kustomization.yaml", "old.yaml", "no-metadata.yaml", "syntax.yaml"]);
         assert!(plan.problems[0].message.starts_with("the field patches has no effect"));
         assert_eq!(plan.target, inventory);
+
+        let files =
+            checkout(&[("kustomization.yaml", "patches: [{path: patch.yaml"), ("patch.yaml", &patch)]);
+        let plan = SyncPlan::new(&Inventory::default(), &files);
+        assert_eq!((plan.objects.len(), plan.problems.len()), (0, 1));
     }
 
     #[test]

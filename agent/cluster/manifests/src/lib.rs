@@ -41,6 +41,7 @@ mod substitute_definitions;
 pub use addons::commands::{AddonCommandError, find_addon_losses, list_addons, run_addon_command};
 pub use addons::{ADDONS, Addon, AddonError, AddonSettings, update_enabled_addons};
 pub use builtin::apply_builtin_definitions;
+pub use directory::delete_unchanged_copies;
 pub use file::{FileContent, ManifestFile, ManifestProblem};
 pub use foreign_files::{CHART_FILE, normalize_path, read_kustomization, resembles_manifest};
 pub use kind_resolver::{KindResolver, ObjectError, ServedKind};

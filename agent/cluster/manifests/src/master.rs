@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::directory::{FAULT_DELAY, MAX_RETRY_DELAY, ManifestDirectory, ManifestDirectoryKind, log_failure};
 use crate::master_record::{MasterCandidate, MasterRecord, StoredMasterRecord, config_maps};
+use crate::source::ManifestSource;
 
 /// The first attempts of a new node fail until its Node and the namespace `kube-system` exist.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -46,15 +47,12 @@ impl MasterDuties {
             if self.node.may_vote { create_administrator().await } else { Ok(self.node_client.clone()) }
         };
         let events = NodeEventRecorder::start(self.node_client.clone(), &self.node.name);
-        let mut directories =
-            [ManifestDirectoryKind::Manifests, ManifestDirectoryKind::StaticCharts].map(|kind| {
-                ManifestDirectory {
-                    path: self.data_dir.join(kind.name()),
-                    kind,
-                    node: &self.node,
-                    events: &events,
-                }
-            });
+        let mut directories = ManifestDirectoryKind::ALL.map(|kind| ManifestDirectory {
+            path: self.data_dir.join(kind.name()),
+            kind,
+            node: &self.node,
+            events: &events,
+        });
         if let Some(path) = &self.manifests_dir {
             directories[0].path.clone_from(path);
         }
@@ -106,7 +104,14 @@ impl MasterDuties {
         let was_master = stored.record.master == self.node.name;
         let may_succeed = stored.record.has_had_master() || !self.has_other_node_the_label().await?;
         let names = directories.each_ref().map(|directory| directory.kind.name());
-        stored.update(client, |record| record.claim(&self.node, &names, may_succeed)).await?;
+        let mut node = self.node.clone();
+        if node.is_first && stored.record.directory(names[0]).digest.is_empty() {
+            // If a copy was stored although the record names none, the record was lost. This node's files may then be older.
+            let source =
+                ManifestSource::new(client.clone(), format!("{}-{}", names[0], node.name), String::new());
+            node.is_first = source.is_copied().await? != Some(true);
+        }
+        stored.update(client, |record| record.claim(&node, &names, may_succeed)).await?;
         if stored.record.master == self.node.name {
             for directory in directories {
                 directory.take_over(client, &mut stored).await.map_err(|error| {

@@ -8,7 +8,7 @@ use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 
-use crate::source::INVENTORY_NAMESPACE;
+use crate::source::{INVENTORY_NAMESPACE, ManifestSource};
 
 const RECORD_KEY: &str = "record";
 
@@ -55,9 +55,10 @@ pub(crate) struct DirectoryRecord {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub(crate) struct HeldVersion {
     key: String,
+    directory_id: String,
     digest: String,
 }
 
@@ -75,14 +76,24 @@ pub(crate) enum DirectoryUse {
 }
 
 impl DirectoryRecord {
+    pub(crate) fn source(&self, client: &ApiClient) -> ManifestSource {
+        ManifestSource::new(client.clone(), self.source.clone(), self.directory_id.clone())
+    }
+
     /// Whether the node's directory has the files of the copy, or later changes of them.
     pub(crate) fn is_current_on(&self, node: &MasterCandidate) -> bool {
         self.holders.get(&node.name).is_some_and(|held| held.key == node.key && held.digest == self.digest)
     }
 
     fn add_holder(&mut self, node: &MasterCandidate) {
-        self.holders
-            .insert(node.name.clone(), HeldVersion { key: node.key.clone(), digest: self.digest.clone() });
+        self.holders.insert(
+            node.name.clone(),
+            HeldVersion {
+                key: node.key.clone(),
+                directory_id: self.directory_id.clone(),
+                digest: self.digest.clone(),
+            },
+        );
     }
 }
 
@@ -171,15 +182,14 @@ impl MasterRecord {
         digest: &str,
     ) -> DirectoryUse {
         let directory = self.directory(name);
-        let has_been_of_cluster = !directory.digest.is_empty() && directory.directory_id == id;
+        let held = directory.holders.get(&node.name).filter(|held| !held.digest.is_empty());
+        let has_been_of_cluster = held.is_some_and(|held| held.directory_id == id);
         if self.master == node.name && directory.is_current_on(node) {
             DirectoryUse::OfCluster { source: directory.source }
         } else if node.has_manifests_dir && node.may_vote && !has_been_of_cluster {
             let source = format!("{name}-{}", node.name);
             DirectoryUse::OfNode { source: if source == directory.source { source + ".own" } else { source } }
-        } else if self.master.is_empty()
-            || directory.holders.get(&node.name).is_some_and(|held| held.digest == digest)
-        {
+        } else if self.master.is_empty() || held.is_some_and(|held| held.digest == digest) {
             DirectoryUse::Outdated
         } else {
             DirectoryUse::Changed
@@ -300,7 +310,9 @@ mod tests {
         record.vacate();
         assert_eq!(claim(&mut record, &second), Some(false), "the edit was ignored");
         assert_eq!(claim(&mut record, &second), Some(true), "a restart");
-        save(&mut record, &second, "v2");
+        let clone =
+            DirectoryRecord { directory_id: "clone".into(), digest: "v2".into(), ..record.directory(NAME) };
+        record.record_version(&second, NAME, clone);
         assert_eq!(claim(&mut record, &first_node()), None);
         let with_setting = MasterCandidate { has_manifests_dir: true, ..first_node() };
         assert_eq!(record.select_use(&with_setting, NAME, "id", "v1"), DirectoryUse::Outdated);

@@ -52,10 +52,10 @@ impl ManifestSource {
         Self { is_copied, ..self }
     }
 
-    /// Returns false if files were applied that are newer than the cluster's copy.
-    pub(crate) async fn has_current_copy(&self) -> Result<bool, ApiError> {
+    /// Whether the cluster has a copy of the applied files. Returns `None` if no file is applied.
+    pub(crate) async fn is_copied(&self) -> Result<Option<bool>, ApiError> {
         let inventory = self.load_inventory().await?;
-        Ok(inventory.is_copied || inventory.files.is_empty())
+        Ok((!inventory.files.is_empty()).then_some(inventory.is_copied))
     }
 
     pub(crate) fn with_substituted_controller(self, controller: Option<&'static str>) -> Self {

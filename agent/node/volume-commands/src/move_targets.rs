@@ -176,7 +176,7 @@ impl MovePlanner {
         match choices.into_iter().min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))) {
             Some((_, _, name)) => Ok(name.clone()),
             None => bail!(
-                "no other node accepts pods of {} and joined without --no-vote{obstacles}",
+                "no other node accepts pods of {} and joined without --no-vote{obstacles}: name a node with `kube-config volume move`",
                 application.volumes[0].claim
             ),
         }

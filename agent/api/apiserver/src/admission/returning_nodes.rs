@@ -84,7 +84,8 @@ fn is_label_of_owner(node: &Value, key: &str) -> bool {
             && entry["fieldsV1"]["f:metadata"]["f:labels"][format!("f:{key}")].is_object()
     });
     match key {
-        MASTER_LABEL => false,
+        // The master sets this label without a value.
+        MASTER_LABEL => node["metadata"]["labels"][key] != "",
         EXCLUDE_NODE_LABEL => true,
         // A kubelet cannot add a role from its `config.toml` to an existing Node.
         _ if key.starts_with("node-role.kubernetes.io/") => true,

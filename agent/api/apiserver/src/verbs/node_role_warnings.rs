@@ -1,14 +1,14 @@
 //! Warns about pods that select the master by the labels of k3s, whose value is `true`. Here the label
 //! `node-role.kubernetes.io/control-plane` is empty, as with kubeadm.
 
+use api_client::node::MASTER_LABEL;
 use resources::KindDescriptor;
 use serde_json::Value;
 
 use crate::object::{array_at, str_at};
 use crate::storage::ObjectStorage;
 
-const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-const K3S_ROLE_LABELS: [&str; 2] = [CONTROL_PLANE_LABEL, "node-role.kubernetes.io/master"];
+const K3S_ROLE_LABELS: [&str; 2] = [MASTER_LABEL, "node-role.kubernetes.io/master"];
 const K3S_ROLE_VALUE: &str = "true";
 
 /// A field of a pod spec that compares a role label with the value of k3s.
@@ -41,7 +41,7 @@ pub(super) fn node_role_warnings(
     });
     let describe = |RoleSelector { field, label }| {
         format!(
-            "{field}: no node has the label {label}={K3S_ROLE_VALUE}. The master has {CONTROL_PLANE_LABEL} with the value \"\": \
+            "{field}: no node has the label {label}={K3S_ROLE_VALUE}. The master has {MASTER_LABEL} with the value \"\": \
              select that, or run `kubectl label node NAME {label}={K3S_ROLE_VALUE} --overwrite`"
         )
     };
@@ -83,8 +83,7 @@ fn find_role_selectors(spec_field: &str, spec: &Value) -> Vec<RoleSelector> {
 fn recognizes_master(term: &Value) -> bool {
     array_at(term, "/matchExpressions").iter().any(|expression| {
         let tests_existence = matches!(str_at(expression, "/operator"), "Exists" | "DoesNotExist");
-        (tests_existence && expression["key"] == CONTROL_PLANE_LABEL)
-            || compares_with(expression, CONTROL_PLANE_LABEL, "")
+        (tests_existence && expression["key"] == MASTER_LABEL) || compares_with(expression, MASTER_LABEL, "")
     })
 }
 

@@ -411,10 +411,6 @@ impl NodeStarter<'_> {
 
     fn kubelet_config(&self) -> Result<kubelet::KubeletConfig> {
         let settings = &self.state.settings;
-        let mut labels = self.config.labels.clone();
-        if self.state.first {
-            labels.insert(api_client::node::MASTER_LABEL.into(), String::new());
-        }
         Ok(kubelet::KubeletConfig {
             node_name: self.state.member.name.clone(),
             hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
@@ -429,7 +425,7 @@ impl NodeStarter<'_> {
             cgroup_root: self.config.cgroup_root.clone(),
             cluster_dns: settings.dns_service_ip(),
             cluster_domain: settings.domain.clone(),
-            node_labels: labels,
+            node_labels: self.config.labels.clone(),
             kubernetes_version: KUBERNETES_VERSION.to_owned(),
             read_node_resolv_conf: dns::node::resolv_conf::read_resolv_conf,
             watch_health: self.watch_health.clone(),

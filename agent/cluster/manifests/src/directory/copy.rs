@@ -1,6 +1,7 @@
 //! The copy of a directory that the cluster keeps for the next master, and its archive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Component, Path};
 
@@ -31,6 +32,19 @@ impl DirectoryCopy {
             context.update(bytes.as_deref().unwrap_or_default());
         }
         hex::encode(context.finish())
+    }
+
+    /// Takes the files at and below each unreadable path from an older copy. A dying card must not destroy its own copy.
+    pub(super) fn fill_gaps(&mut self, older: Self) {
+        let gaps = Vec::from_iter(
+            self.files.iter().filter(|(_, bytes)| bytes.is_none()).map(|(path, _)| path.clone()),
+        );
+        for (path, bytes) in older.files {
+            if let Some(gap) = gaps.iter().find(|gap| Path::new(&path).starts_with(gap)) {
+                self.files.remove(gap);
+                self.files.insert(path, bytes);
+            }
+        }
     }
 
     /// Returns a tar archive that is compressed with gzip.
@@ -75,12 +89,12 @@ impl DirectoryCopy {
                 Some(bytes) => write_private_file(&path, bytes)?,
                 None => std::os::unix::fs::symlink(MISSING_TARGET, &path)?,
             }
-            // A file that is lost in a power cut would count as deleted.
-            path.ancestors()
-                .take_while(|path| path.starts_with(root))
-                .try_for_each(sys::sync_parent_directory)?;
         }
-        Ok(())
+        // A directory that is lost in a power cut would count as deleted.
+        let directories =
+            BTreeSet::from_iter(self.files.keys().flat_map(|path| Path::new(path).ancestors().skip(1)));
+        directories.iter().try_for_each(|directory| File::open(root.join(directory))?.sync_all())?;
+        sys::sync_parent_directory(root)
     }
 }
 
@@ -107,9 +121,22 @@ mod tests {
     }
 
     #[test]
+    fn unreadable_paths_keep_their_older_files() {
+        let mut copy =
+            copy_of(&[("a.yaml", None), ("disk", None), ("edited.yaml", Some("2")), ("new.yaml", None)]);
+        let older = ["a.yaml", "disk/b.yaml", "disk/c.yaml", "disk2/deleted.yaml", "edited.yaml"]
+            .map(|path| (path, Some("1")));
+        copy.fill_gaps(copy_of(&older));
+        assert_eq!(
+            copy,
+            copy_of(&[older[0], older[1], older[2], ("edited.yaml", Some("2")), ("new.yaml", None)])
+        );
+    }
+
+    #[test]
     fn digest_tells_similar_directories_apart() {
         let copies = [&[][..], &[("a", None)], &[("a", Some(""))], &[("a", Some("b"))], &[("ab", Some(""))]];
-        let digests: std::collections::BTreeSet<String> = copies.map(|files| copy_of(files).digest()).into();
+        let digests: BTreeSet<String> = copies.map(|files| copy_of(files).digest()).into();
         assert_eq!(digests.len(), copies.len());
     }
 }

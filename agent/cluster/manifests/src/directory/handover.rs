@@ -12,7 +12,9 @@ use super::ManifestDirectory;
 use super::copy::{DirectoryCopy, write_private_file};
 use super::scan::{ID_FILE, ManifestDirectoryKind, read_directory};
 use crate::master_record::StoredMasterRecord;
-use crate::source::ManifestSource;
+
+/// Has the digest of the files that a handover has written.
+const INSTALLED_FILE: &str = ".bramble-copy";
 
 #[derive(Debug, PartialEq, Eq)]
 enum InstallOutcome {
@@ -32,11 +34,9 @@ impl ManifestDirectory<'_> {
         if record.is_current_on(self.node) {
             return Ok(sys::run_blocking(move || sys::create_private_directory(&path)).await?);
         }
-        let source = ManifestSource::new(client.clone(), record.source.clone(), String::new());
-        let has_copy = !record.digest.is_empty() && source.has_current_copy().await?;
-        let copy = if has_copy { self.load_copy(client, &record).await? } else { None };
+        let copy = self.load_copy(client, &record).await?;
         let mut warnings = Vec::new();
-        if copy.is_none() && source.applied_objects().await?.is_some() {
+        if copy.is_none() && record.source(client).is_copied().await?.is_some() {
             let path = path.display();
             warnings.push(format!("the cluster has no copy of the former master's files: their objects stay. Copy the files to {path}"));
         }
@@ -83,12 +83,29 @@ fn install_copy(
     sys::create_private_directory(root)?;
     if own_copy != copy {
         copy.write_files(root)?;
+        write_private_file(&root.join(INSTALLED_FILE), copy.digest().as_bytes())?;
     }
     // An empty id gets a new value at the next scan.
     match write_private_file(&root.join(ID_FILE), id.as_bytes()) {
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(InstallOutcome::Kept),
         result => result.map(|()| outcome),
     }
+}
+
+/// Deletes the files of a handover when the node has left, unless the owner has changed them. They contain Secrets, and the
+/// node's next cluster would apply them.
+pub fn delete_unchanged_copies(data_dir: &Path) -> io::Result<()> {
+    for kind in ManifestDirectoryKind::ALL {
+        let root = data_dir.join(kind.name());
+        let Some(digest) = ignore_missing(fs::read_to_string(root.join(INSTALLED_FILE)))? else { continue };
+        let copy = read_directory(&root, kind, &HashSet::new(), None)?.copy;
+        if copy.digest() == digest {
+            let mut paths =
+                [ID_FILE, INSTALLED_FILE].into_iter().chain(copy.files.keys().map(String::as_str));
+            paths.try_for_each(|path| fs::remove_file(root.join(path)))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -116,6 +133,18 @@ mod tests {
         assert_eq!([read("manifests.unused-1/apps/web.yaml"), read("manifests/apps/web.yaml")], ["1", "2"]);
         assert_eq!(install(&root, None, false), InstallOutcome::SetAside(path("manifests.unused-2")));
         assert!(!root.join("apps").exists());
+    }
+
+    #[test]
+    fn leaving_node_deletes_only_an_unchanged_copy() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("manifests");
+        install(&root, Some("1"), false);
+        for (text, is_kept) in [("edited", true), ("1", false)] {
+            fs::write(root.join("apps/web.yaml"), text).unwrap();
+            delete_unchanged_copies(directory.path()).unwrap();
+            assert_eq!(root.join("apps/web.yaml").exists(), is_kept);
+        }
     }
 
     #[test]

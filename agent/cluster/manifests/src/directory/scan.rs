@@ -5,6 +5,7 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use resources::rules::static_charts::MAX_STATIC_CHART_BYTES;
 
@@ -29,6 +30,8 @@ pub(crate) enum ManifestDirectoryKind {
 }
 
 impl ManifestDirectoryKind {
+    pub(crate) const ALL: [Self; 2] = [Self::Manifests, Self::StaticCharts];
+
     /// The name of the directory in the node's data directory.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -79,6 +82,8 @@ pub(super) struct DirectoryIdentity {
     pub id: String,
     device: u64,
     inode: u64,
+    /// A new directory can get the inode of a deleted directory.
+    created: Option<SystemTime>,
 }
 
 /// The content of the directory and all directories in it.
@@ -141,7 +146,7 @@ pub(super) fn read_directory(
             let entry = entry?;
             let path = entry.path();
             // Editors and `kubectl cp` use hidden files for incomplete versions.
-            if entry.file_name().as_encoded_bytes().starts_with(b".") {
+            if is_hidden(&path) {
                 continue;
             }
             let is_link = entry.file_type()?.is_symlink();
@@ -175,7 +180,12 @@ pub(super) fn read_directory(
 /// would count as deleted.
 fn load_identity(root: &Path, known: Option<&DirectoryIdentity>) -> io::Result<DirectoryIdentity> {
     let (path, metadata) = (root.join(ID_FILE), std::fs::metadata(root)?);
-    let identity = |id| DirectoryIdentity { id, device: metadata.dev(), inode: metadata.ino() };
+    let identity = |id| DirectoryIdentity {
+        id,
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        created: metadata.created().ok(),
+    };
     let stored_id = match std::fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).trim().to_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -185,8 +195,12 @@ fn load_identity(root: &Path, known: Option<&DirectoryIdentity>) -> io::Result<D
         return Ok(identity(stored_id));
     }
     let new_id = match known {
-        // Programs such as `rsync --delete` remove the file.
-        Some(known) if stored_id.is_empty() && *known == identity(known.id.clone()) => known.id.clone(),
+        // Programs such as `rsync --delete` remove the file. An owner who removes everything makes room for a new clone.
+        Some(known)
+            if stored_id.is_empty() && *known == identity(known.id.clone()) && has_visible_entry(root) =>
+        {
+            known.id.clone()
+        }
         _ => format!("{:016x}", rand::random::<u64>()),
     };
     match std::fs::write(&path, &new_id) {
@@ -194,6 +208,14 @@ fn load_identity(root: &Path, known: Option<&DirectoryIdentity>) -> io::Result<D
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(identity(stored_id)),
         result => result.map(|()| identity(new_id)),
     }
+}
+
+fn is_hidden(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+}
+
+fn has_visible_entry(directory: &Path) -> bool {
+    !sys::list_directory(directory).iter().all(|path| is_hidden(path))
 }
 
 /// Whether a file was deleted after its directory was read. A link without a target is not missing.
@@ -341,6 +363,12 @@ mod tests {
         let new_identity = load_identity(root, Some(&identity)).unwrap();
         assert!(new_identity.id != "copied" && new_identity != identity);
         std::fs::remove_file(root.join(ID_FILE)).unwrap();
+        assert_ne!(
+            load_identity(root, Some(&new_identity)).unwrap().id,
+            new_identity.id,
+            "emptied for a clone"
+        );
+        std::fs::rename(root.join(ID_FILE), root.join("a.yaml")).unwrap();
         assert_eq!(load_identity(root, Some(&new_identity)).unwrap(), new_identity, "rsync --delete");
         // Another disk was mounted or removed.
         std::fs::remove_file(root.join(ID_FILE)).unwrap();

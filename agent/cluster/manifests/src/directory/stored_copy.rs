@@ -38,10 +38,14 @@ impl ManifestDirectory<'_> {
         client: &ApiClient,
         stored: &mut StoredMasterRecord,
         id: &str,
-        copy: DirectoryCopy,
+        mut copy: DirectoryCopy,
     ) -> Result<Option<CopyError>> {
-        let (directory, digest) = (self.kind.name(), copy.digest());
+        let directory = self.kind.name();
         let record = stored.record.directory(directory);
+        if record.directory_id == id && copy.files.values().any(Option::is_none) {
+            copy.fill_gaps(self.load_copy(client, &record).await?.unwrap_or_default());
+        }
+        let digest = copy.digest();
         // The real directory may be on a disk that is missing.
         if copy.files.is_empty() && (record.digest.is_empty() || record.directory_id != id) {
             return Ok(None);
@@ -81,12 +85,15 @@ impl ManifestDirectory<'_> {
         Ok(None)
     }
 
-    /// Returns `None` if the Secrets were deleted or changed.
+    /// Returns `None` if the Secrets were deleted or changed, or if newer files were applied.
     pub(super) async fn load_copy(
         &self,
         client: &ApiClient,
         record: &DirectoryRecord,
     ) -> Result<Option<DirectoryCopy>, ApiError> {
+        if record.digest.is_empty() || record.source(client).is_copied().await? == Some(false) {
+            return Ok(None);
+        }
         let mut archive = Vec::new();
         for name in self.part_names(&record.digest, record.parts) {
             let secret = secrets(client).get_opt(&name).await?;
