@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use volume_commands::delete_pods_of_claim;
 
 use super::BackupService;
-use super::connections::{LeaderRequest, NodeRequest};
+use super::connections::NodeRequest;
 use crate::error::{AutoBackupError, Result};
 use crate::repository::download::VolumeDownload;
 use crate::rules::download::{DownloadRequest, NodeDownload, RestoreScope};
