@@ -66,12 +66,14 @@ impl NodeTransport for ImageNodeTransport {
     }
 
     async fn send_request(&self, node: &str, mut request: Request<Body>) -> io::Result<Response<Body>> {
+        let started_at = Instant::now();
         let connection =
             timeout(CONNECT_TIMEOUT, self.members.open_stream(node, NodeStreamKind::Images)).await;
-        if connection.is_err() {
+        let connection = connection.context("the node did not respond in time").flatten();
+        // The stream has timeouts of its own, which can end first.
+        if connection.is_err() && started_at.elapsed() >= CONNECT_TIMEOUT / 2 {
             self.unreachable_nodes.lock().insert(node.to_owned(), Instant::now());
         }
-        let connection = connection.context("the node did not respond in time").flatten();
         let stream = connection.map_err(|error| io::Error::other(format!("{error:#}")))?;
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("node"));
         let response = send_http_request(stream, request).await.map_err(io::Error::other)?;
