@@ -71,6 +71,8 @@ fn one_file_sets_up_a_new_cluster_and_its_settings_survive_mistakes() {
 
     // The notification about the edit shows that both the URL and the problem work. The problem is advice.
     cluster.run(1, &patch_command(&json!({"notifications": {"advice": true}})));
+    // The leader cannot tell an edit from a change of the settings that it sees at the same time.
+    wait_until_applied(cluster);
     cluster.run(1, "kubectl annotate namespace kube-system bramble.io/cluster-address-");
     ntfy.wait_for_message(cluster, "An edit of the Namespace kube-system was undone");
     assert_eq!(cluster.kubectl_get("clustersettings cluster")["spec"]["clusterAddress"], *address);
