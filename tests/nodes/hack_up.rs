@@ -196,7 +196,7 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
     cluster.wait_until("the watch through node 1 ends", |_| watch.try_wait().expect("a child"));
 }
 
-/// After its disk was wiped, `hack/up` joins node 1 to the others again and gives it the administrator's
+/// After its disk was wiped, `hack/up` joins node 1 to the others again. The node gets the duties of the master and a
 /// kubeconfig.
 fn check_wiped_node_1_joins_again(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--wipe");
@@ -206,7 +206,7 @@ fn check_wiped_node_1_joins_again(cluster: &TestCluster) {
     let nodes = cluster.run(1, "kubectl get nodes --no-headers");
     assert_eq!(nodes.matches(" Ready ").count(), 4, "{nodes}");
     assert_eq!(run_host_kubectl(cluster, "get configmap kept").code, 0);
-    assert!(cluster.run(1, "kube-config info").contains("role: worker"));
+    assert!(cluster.run(1, "kube-config info").contains("role: master"));
     assert!(cluster.node_address(4).ends_with(".103"));
 }
 
