@@ -112,11 +112,9 @@ impl NamespacePlan {
         // A claim that waits for its first pod will get the hand-made volume that it had before.
         let present_volume = Some(present.text("/spec/volumeName")).filter(|name| !name.is_empty());
         match state.find(VOLUMES, "", present_volume.unwrap_or(volume_name)).filter(is_hand_made) {
-            _ if present.annotation(RESTORED_ANNOTATION).is_some() => self.add_step(
-                "done",
-                claim,
-                "it has been restored before, so only `volume restore` replaces its files",
-            ),
+            _ if present.annotation(RESTORED_ANNOTATION).is_some() => {
+                self.add_step("done", claim, "it has been restored before, and keeps its present files")
+            }
             Some(volume) => self.add_hand_made_volume(claim, &volume, Some(snapshot), state),
             None if is_local_claim(&present, state) => {
                 self.add_volume(claim, snapshot, former_node, saved, state)
