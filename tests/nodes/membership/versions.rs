@@ -61,6 +61,15 @@ fn assert_no_write_is_lost(writers: &[ObjectWriter<'_>], situation: &str) {
     }
 }
 
+/// The deletion shows that the master still has the record of the file, whichever agent has applied the file.
+fn replace_manifest(cluster: &TestCluster, old_name: &str, name: &str) {
+    let create = format!("kubectl create configmap {name} --dry-run=client -o yaml >{name}.yaml");
+    let directory = "/var/lib/bramble/manifests";
+    cluster.run(1, &format!("{create} && mv {name}.yaml {directory}/ && rm -f {directory}/{old_name}.yaml"));
+    cluster.api::<ConfigMap>().wait_for(name, "exists", |_| true);
+    cluster.api::<ConfigMap>().wait_for_deletion(old_name);
+}
+
 #[test]
 #[ignore = "needs BRAMBLE_OLD_BIN, an older agent: hack/test --release"]
 fn rolling_upgrade_and_rollback_lose_no_writes() {
@@ -71,6 +80,7 @@ fn rolling_upgrade_and_rollback_lose_no_writes() {
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=3");
     cluster.wait_for_deployment("web", 3);
     let old_workloads = workloads::start_workloads(cluster);
+    replace_manifest(cluster, "none", "of-old");
     cluster.run(3, "kube-config backup /root/old.backup");
     let writers = [1, 2, 3].map(|node| ObjectWriter::start(cluster, "upgrade", node));
     assert_no_write_is_lost(&writers, "before");
@@ -82,6 +92,7 @@ fn rolling_upgrade_and_rollback_lose_no_writes() {
         if node < 3 {
             make_leader(cluster, 3);
             assert_no_write_is_lost(&writers, &format!("nodes 1 to {node} are new, the old node 3 leads"));
+            replace_manifest(cluster, ["of-old", "of-1"][node - 1], &format!("of-{node}"));
         }
     }
     install_agent(cluster, 3, &old_agent_path());
@@ -90,6 +101,11 @@ fn rolling_upgrade_and_rollback_lose_no_writes() {
         assert_no_write_is_lost(&writers, &format!("node 3 is rolled back, node {leader} leads"));
     }
     upgrade_agent(cluster, 3);
+    install_agent(cluster, 1, &old_agent_path());
+    replace_manifest(cluster, "of-2", "of-rollback");
+    upgrade_agent(cluster, 1);
+    replace_manifest(cluster, "of-rollback", "of-new");
+    cluster.wait_for_agent(2, "knows the master", |info| info.master.as_deref() == Some("node1"));
     assert_no_write_is_lost(&writers, "all are new");
     writers.iter().for_each(ObjectWriter::stop);
     cluster.wait_for_deployment("web", 3);
