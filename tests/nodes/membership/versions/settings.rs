@@ -79,7 +79,10 @@ fn settings_keep_working_through_an_upgrade_and_a_rollback() {
 
     // The object still has the name of the published Secret.
     cluster.run(1, "kubectl -n kube-system delete secret bramble-backups");
-    ntfy.wait_for_message(cluster, "An edit of the Secret kube-system/bramble-backups was undone");
+    cluster.wait_for_success(
+        1,
+        "kube-config info | grep 'An edit of the Secret kube-system/bramble-backups was undone'",
+    );
 
     // The key and the URL of the old commands outlive the published Secrets.
     for enabled in [false, true] {
