@@ -26,6 +26,8 @@ const POINTS: usize = 14 * 12;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// An open page is requested every few seconds, and would otherwise repeat its queries each time.
 const SERIES_LIFETIME: Duration = Duration::from_secs(300);
+/// A new pod gets its first values within two scrapes.
+const EMPTY_SERIES_LIFETIME: Duration = Duration::from_secs(20);
 
 type Series = Vec<Option<u64>>;
 
@@ -103,7 +105,10 @@ impl MonitoringClient {
         let start = end - STEP_SECONDS * (POINTS as i64 - 1);
         let fetch_all = async {
             let mut recent_series = self.recent_series.lock().await;
-            recent_series.retain(|_, (time, _)| time.elapsed() < SERIES_LIFETIME);
+            recent_series.retain(|_, (time, values)| {
+                let is_empty = values.iter().all(Option::is_none);
+                time.elapsed() < if is_empty { EMPTY_SERIES_LIFETIME } else { SERIES_LIFETIME }
+            });
             let mut charts = Vec::new();
             for ChartQuery { title, unit, expression } in queries {
                 // With its cache, VictoriaMetrics moves the points to multiples of the step.
