@@ -107,8 +107,7 @@ impl MasterDuties {
         let mut node = self.node.clone();
         if node.is_first && stored.record.directory(names[0]).digest.is_empty() {
             // If a copy was stored although the record names none, the record was lost. This node's files may then be older.
-            let source =
-                ManifestSource::new(client.clone(), format!("{}-{}", names[0], node.name), String::new());
+            let source = ManifestSource::new(client.clone(), node.source_name(names[0]), String::new());
             node.is_first = source.is_copied().await? != Some(true);
         }
         stored.update(client, |record| record.claim(&node, &names, may_succeed)).await?;

@@ -26,6 +26,13 @@ pub struct MasterCandidate {
     pub has_manifests_dir: bool,
 }
 
+impl MasterCandidate {
+    /// Returns the name of the source under which this node applies its own files of `directory`.
+    pub(crate) fn source_name(&self, directory: &str) -> String {
+        format!("{directory}-{}", self.name)
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct MasterRecord {
@@ -137,7 +144,7 @@ impl MasterRecord {
                 directory.holders.remove(&node.name);
             }
             if directory.source.is_empty() || (is_founder && directory.digest.is_empty()) {
-                directory.source = format!("{name}-{}", node.name);
+                directory.source = node.source_name(name);
                 if is_founder {
                     directory.add_holder(node);
                 }
@@ -156,7 +163,7 @@ impl MasterRecord {
         let directory = self.directories.entry(name.to_owned()).or_default();
         directory.add_holder(node);
         if has_other_files {
-            directory.source = format!("{name}-{}", node.name);
+            directory.source = node.source_name(name);
         }
     }
 
@@ -187,7 +194,7 @@ impl MasterRecord {
         if self.master == node.name && directory.is_current_on(node) {
             DirectoryUse::OfCluster { source: directory.source }
         } else if node.has_manifests_dir && node.may_vote && !has_been_of_cluster {
-            let source = format!("{name}-{}", node.name);
+            let source = node.source_name(name);
             DirectoryUse::OfNode { source: if source == directory.source { source + ".own" } else { source } }
         } else if self.master.is_empty() || held.is_some_and(|held| held.digest == digest) {
             DirectoryUse::Outdated
