@@ -112,8 +112,8 @@ pub struct PowerDirector {
 }
 
 impl PowerDirector {
-    /// Stops all pods, updates the copies of the volumes, and switches the nodes off. A failed or slow copy and a silent node do not keep the
-    /// cluster on, because a UPS may be running out.
+    /// Stops all pods, updates the copies of the volumes, and switches the nodes off. A failed or slow copy
+    /// and a silent node do not keep the cluster on, because a UPS may be running out.
     pub async fn shut_down(&self, interruption: impl Future<Output = ()>) -> Result<(), PowerError> {
         let all_nodes = list_nodes(&self.client).await?;
         self.ensure_no_upgrade(&all_nodes).await?;

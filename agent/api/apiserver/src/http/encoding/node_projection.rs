@@ -225,7 +225,6 @@ fn remove_termination_messages(object: &mut Value) {
     }
 }
 
-/// The recursion ends, because the parser limits the nesting of objects.
 #[cfg(test)]
 mod tests {
     use super::*;
