@@ -6,30 +6,21 @@
 mod attributes;
 mod certificates;
 mod default_classes;
-mod default_tolerations;
-mod expressions;
-mod limit_ranger;
+mod dynamic;
 mod mutation;
 mod namespace_boundary;
 mod namespace_lifecycle;
 mod node_restriction;
-mod pod_resize;
-mod pod_security;
-mod policies;
-mod priority;
-mod request_authorizer;
+mod pods;
 mod resource_quota;
 mod returning_nodes;
-mod runtime_class;
-mod service_account;
 mod settings_object;
 mod storage_protection;
-mod webhooks;
 
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub(crate) use default_classes::unserved_ingress_warning;
-pub(crate) use default_tolerations::preserve_default_tolerations;
 pub(crate) use mutation::MutationRequest;
+pub(crate) use pods::default_tolerations::preserve_default_tolerations;
 pub use returning_nodes::{replaced_node_writes, revoked_node_write};
 
 use crate::request::RequestContext;
@@ -82,29 +73,35 @@ fn ordered_plugins(
     vec![
         // Its condition is part of each transaction, so that no object outlives its namespace.
         (ALWAYS, Box::new(namespace_lifecycle::NamespaceLifecycle)),
-        ("LimitRanger", Box::new(limit_ranger::LimitRanger)),
-        ("ServiceAccount", Box::new(service_account::ServiceAccountAdmission)),
-        (ALWAYS, Box::new(service_account::TokenSecretAdmission(tokens))),
+        ("LimitRanger", Box::new(pods::limit_ranger::LimitRanger)),
+        ("ServiceAccount", Box::new(pods::service_account::ServiceAccountAdmission)),
+        (ALWAYS, Box::new(pods::service_account::TokenSecretAdmission(tokens))),
         ("NodeRestriction", Box::new(node_restriction::NodeRestriction)),
         (ALWAYS, Box::new(returning_nodes::ReturningNodes)),
-        ("PodSecurity", Box::new(pod_security::PodSecurity)),
+        ("PodSecurity", Box::new(pods::pod_security::PodSecurity)),
         (ALWAYS, Box::new(namespace_boundary::NamespaceBoundary)),
-        ("Priority", Box::new(priority::PodPriority)),
-        ("DefaultTolerationSeconds", Box::new(default_tolerations::DefaultTolerationSeconds)),
+        ("Priority", Box::new(pods::priority::PodPriority)),
+        ("DefaultTolerationSeconds", Box::new(pods::default_tolerations::DefaultTolerationSeconds)),
         ("DefaultStorageClass", Box::new(default_classes::DefaultStorageClass)),
         ("PersistentVolumeClaimResize", Box::new(default_classes::PersistentVolumeClaimResize)),
         ("StorageObjectInUseProtection", Box::new(storage_protection::StorageObjectInUseProtection)),
-        ("RuntimeClass", Box::new(runtime_class::RuntimeClassAdmission)),
+        ("RuntimeClass", Box::new(pods::runtime_class::RuntimeClassAdmission)),
         ("CertificateApproval", Box::new(certificates::SignerPermission::TO_APPROVE)),
         ("CertificateSigning", Box::new(certificates::SignerPermission::TO_SIGN)),
         ("CertificateSubjectRestriction", Box::new(certificates::CertificateSubjectRestriction)),
         ("DefaultIngressClass", Box::new(default_classes::DefaultIngressClass)),
-        ("PodResizeValidator", Box::new(pod_resize::PodResizeValidator)),
+        ("PodResizeValidator", Box::new(pods::pod_resize::PodResizeValidator)),
         (ALWAYS, Box::new(settings_object::SettingsValidation)),
-        ("MutatingAdmissionPolicy", Box::new(policies::MutatingPolicies::default())),
-        ("MutatingAdmissionWebhook", Box::new(webhooks::MutatingWebhooks(Arc::clone(webhook_client)))),
-        ("ValidatingAdmissionPolicy", Box::new(policies::ValidatingPolicies::default())),
-        ("ValidatingAdmissionWebhook", Box::new(webhooks::ValidatingWebhooks(Arc::clone(webhook_client)))),
+        ("MutatingAdmissionPolicy", Box::new(dynamic::policies::MutatingPolicies::default())),
+        (
+            "MutatingAdmissionWebhook",
+            Box::new(dynamic::webhooks::MutatingWebhooks(Arc::clone(webhook_client))),
+        ),
+        ("ValidatingAdmissionPolicy", Box::new(dynamic::policies::ValidatingPolicies::default())),
+        (
+            "ValidatingAdmissionWebhook",
+            Box::new(dynamic::webhooks::ValidatingWebhooks(Arc::clone(webhook_client))),
+        ),
         ("ResourceQuota", Box::new(resource_quota::ResourceQuotaAdmission)),
     ]
 }

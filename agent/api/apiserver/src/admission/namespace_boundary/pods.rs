@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::LimitedWrite;
-use crate::admission::pod_security::{baseline_violations, find_pod_or_template};
+use crate::admission::pods::pod_security::{baseline_violations, find_pod_or_template};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
 use crate::object::array_at;
 use crate::storage::ObjectStorage;

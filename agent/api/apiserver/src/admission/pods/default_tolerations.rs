@@ -8,14 +8,14 @@ use api_client::taints::{
 };
 use serde_json::{Value, json};
 
-use super::{AdmissionPlugin, MutationRequest};
+use crate::admission::{AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
 const TOLERATIONS: &str = "/spec/tolerations";
 
-pub(super) struct DefaultTolerationSeconds;
+pub(in crate::admission) struct DefaultTolerationSeconds;
 
 impl AdmissionPlugin for DefaultTolerationSeconds {
     fn mutate(&self, _: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {

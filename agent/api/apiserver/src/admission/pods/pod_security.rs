@@ -3,7 +3,7 @@
 
 mod checks;
 
-use super::{AdmissionAttributes, AdmissionOperation, AdmissionPlugin, ValidationRequest};
+use crate::admission::{AdmissionAttributes, AdmissionOperation, AdmissionPlugin, ValidationRequest};
 use crate::object::{object_name, str_at};
 use crate::status::{Result, Status};
 use crate::storage::ObjectStorage;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
-pub(super) struct PodSecurity;
+pub(in crate::admission) struct PodSecurity;
 
 impl AdmissionPlugin for PodSecurity {
     fn validate(&self, storage: &ObjectStorage, request: &mut ValidationRequest<'_>) -> Result<()> {
@@ -59,7 +59,7 @@ impl AdmissionPlugin for PodSecurity {
 }
 
 /// Returns how a pod or pod template violates the level `baseline`.
-pub(super) fn baseline_violations(pod: &Value) -> Vec<String> {
+pub(in crate::admission) fn baseline_violations(pod: &Value) -> Vec<String> {
     evaluate_pod(
         PodSecurityStandard { level: PodSecurityLevel::Baseline, version: PodSecurityVersion::LATEST },
         pod,
@@ -71,7 +71,10 @@ fn container_images(pod: &Value) -> Vec<(&str, &str)> {
 }
 
 /// Returns the object itself if it is a pod, or its pod template.
-pub(super) fn find_pod_or_template<'a>(kind: &KindDescriptor, object: &'a Value) -> Option<&'a Value> {
+pub(in crate::admission) fn find_pod_or_template<'a>(
+    kind: &KindDescriptor,
+    object: &'a Value,
+) -> Option<&'a Value> {
     let (spec_path, _) = resources::find_pod_spec(&kind.group, &kind.plural, object)?;
     match spec_path.rsplit_once('.') {
         Some((template, _)) => object.pointer(&format!("/{}", template.replace('.', "/"))),

@@ -3,10 +3,10 @@
 
 mod admission_review;
 
-use super::attributes::{ADMISSION_GROUP, AdmissionAttributes, VersionedAttributes};
 use super::expressions::{PolicyError, evaluate_match_condition};
 use super::request_authorizer::RequestAuthorizer;
-use super::{AdmissionPlugin, MutationRequest};
+use crate::admission::attributes::{ADMISSION_GROUP, AdmissionAttributes, VersionedAttributes};
+use crate::admission::{AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, new_uid, object_name, str_at};
 use crate::status::{Result, Status, describe_error};
 use crate::storage::ObjectStorage;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const MAX_CONCURRENT_WEBHOOKS: usize = 16;
 
 /// The MutatingAdmissionWebhook admission plugin.
-pub(super) struct MutatingWebhooks(pub Arc<WebhookClient>);
+pub(in crate::admission) struct MutatingWebhooks(pub Arc<WebhookClient>);
 
 impl AdmissionPlugin for MutatingWebhooks {
     fn mutate_async<'r>(
@@ -42,7 +42,7 @@ impl AdmissionPlugin for MutatingWebhooks {
 }
 
 /// The ValidatingAdmissionWebhook admission plugin.
-pub(super) struct ValidatingWebhooks(pub Arc<WebhookClient>);
+pub(in crate::admission) struct ValidatingWebhooks(pub Arc<WebhookClient>);
 
 impl AdmissionPlugin for ValidatingWebhooks {
     fn validate_async<'r>(

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{CompiledPolicy, PolicyInvocation, load_policies, match_constraints};
 use crate::admission::attributes::{ADMISSION_GROUP, AdmissionAttributes, VersionedAttributes};
-use crate::admission::expressions::{PolicyError, run_expression};
-use crate::admission::request_authorizer::RequestAuthorizer;
+use crate::admission::dynamic::expressions::{PolicyError, run_expression};
+use crate::admission::dynamic::request_authorizer::RequestAuthorizer;
 use crate::admission::{AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, object_name, str_at};
 use crate::status::{Result, Status, describe_error};

@@ -4,12 +4,12 @@ use resources::rules::quota::quota_usage;
 use resources::values::quantity::ResourceQuantity;
 use serde_json::{Value, json};
 
-use super::{AdmissionPlugin, ValidationRequest};
+use crate::admission::{AdmissionPlugin, ValidationRequest};
 use crate::object::str_at;
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
-pub(super) struct PodResizeValidator;
+pub(in crate::admission) struct PodResizeValidator;
 
 impl AdmissionPlugin for PodResizeValidator {
     fn validate(&self, storage: &ObjectStorage, request: &mut ValidationRequest<'_>) -> Result<()> {

@@ -3,12 +3,12 @@
 mod mutating_policies;
 mod validating_policies;
 
-pub(super) use mutating_policies::MutatingPolicies;
-pub(super) use validating_policies::ValidatingPolicies;
+pub(in crate::admission) use mutating_policies::MutatingPolicies;
+pub(in crate::admission) use validating_policies::ValidatingPolicies;
 
-use super::attributes::{ADMISSION_GROUP, AdmissionAttributes};
 use super::expressions::{CompiledExpression, ExpressionError, PolicyError, run_expression};
 use super::request_authorizer::RequestAuthorizer;
+use crate::admission::attributes::{ADMISSION_GROUP, AdmissionAttributes};
 use crate::object::{array_at, object_name, str_at};
 use crate::storage::{ObjectStorage, RecordCache, decode_record, storage_prefix};
 use resources::KindDescriptor;

@@ -5,12 +5,12 @@ use std::collections::HashSet;
 use resources::rules::quota::{ResourceList, parse_resource_list, pod_containers, pod_resources};
 use serde_json::{Map, Value};
 
-use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
+use crate::admission::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
 use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
-pub(super) struct LimitRanger;
+pub(in crate::admission) struct LimitRanger;
 
 impl AdmissionPlugin for LimitRanger {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use resources::cel::{AccessCheck, AccessDecision, Authorizer, CelValue};
 
-use super::attributes::AdmissionAttributes;
+use crate::admission::attributes::AdmissionAttributes;
 use crate::authorization::{AuthorizationData, AuthorizationDecision, RequestAttributes, User, authorize};
 
 /// Answers permission checks of CEL expressions for the user of a request.

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{AdmissionDenial, AdmissionPlugin, MutationRequest};
+use crate::admission::{AdmissionDenial, AdmissionPlugin, MutationRequest};
 use crate::object::{ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
@@ -10,7 +10,7 @@ use crate::storage::ObjectStorage;
 const GROUP: &str = "scheduling.k8s.io";
 const PLURAL: &str = "priorityclasses";
 
-pub(super) struct PodPriority;
+pub(in crate::admission) struct PodPriority;
 
 impl AdmissionPlugin for PodPriority {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {

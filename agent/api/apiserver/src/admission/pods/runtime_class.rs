@@ -3,12 +3,12 @@
 
 use serde_json::{Value, json};
 
-use super::{AdmissionDenial, AdmissionPlugin, MutationRequest};
+use crate::admission::{AdmissionDenial, AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
-pub(super) struct RuntimeClassAdmission;
+pub(in crate::admission) struct RuntimeClassAdmission;
 
 impl AdmissionPlugin for RuntimeClassAdmission {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {

@@ -7,7 +7,7 @@ use resources::rules::failure_texts::SERVICE_ACCOUNT_MISSING;
 use serde_json::{Value, json};
 use store::{KvWrite, Precondition};
 
-use super::{AdmissionOperation, AdmissionPlugin, MutationRequest};
+use crate::admission::{AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, generate_name, map_field_mut, new_uid, str_at, timestamp_after};
 use crate::service_account_tokens::{
     POD_TOKEN_SECONDS, ServiceAccountTokens, is_pending_token_secret, is_token_secret,
@@ -18,7 +18,7 @@ use crate::storage::{ObjectStorage, encode_object, storage_key};
 /// Client libraries expect the token in this directory.
 const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-pub(super) struct ServiceAccountAdmission;
+pub(in crate::admission) struct ServiceAccountAdmission;
 
 impl AdmissionPlugin for ServiceAccountAdmission {
     /// Sets a pod's service account. If the account `default` does not exist yet, it is created in the same
@@ -53,7 +53,7 @@ impl AdmissionPlugin for ServiceAccountAdmission {
 
 /// Adds a token to Secrets of type `kubernetes.io/service-account-token`: to new ones, and to those without a
 /// token when they are updated. A controller updates them once their service account exists.
-pub(super) struct TokenSecretAdmission(pub Arc<ServiceAccountTokens>);
+pub(in crate::admission) struct TokenSecretAdmission(pub Arc<ServiceAccountTokens>);
 
 impl AdmissionPlugin for TokenSecretAdmission {
     fn mutate(&self, _: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
