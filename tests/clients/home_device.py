@@ -1,8 +1,11 @@
 """Acts as a device in the LAN of a test cluster.
 
 resolve OWN_ADDRESS HOST      prints the addresses that multicast DNS has for HOST
+look-up HOST...               prints the seconds that getaddrinfo needs for each HOST, and the addresses of both families
+ask-as-android INTERFACE HOST does the same with the queries of Android, which go to the IPv6 group first
 hold OWN_ADDRESS HOST         answers for HOST, like a printer, until the file `hold` is deleted
 browse ADDRESS URL...         prints one line with Chromium's error or the page's text; hosts below .local lead to ADDRESS
+browse-resolved URL...        does the same with the machine's resolver for hosts below .local
 browse-signed HOST...         does the same for servers on the loopback address, whose certificates ca.key signs
 """
 
@@ -16,6 +19,7 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 
 from browser import open_tab
 
@@ -43,6 +47,24 @@ def resolve(own_address: str, host: str) -> None:
     print(",".join(sorted(addresses)) or "none")
 
 
+def look_up(*hosts: str) -> None:
+    for host in hosts:
+        start = time.monotonic()
+        addresses = {str(entry[4][0]) for entry in socket.getaddrinfo(host, None)}
+        print(f"{time.monotonic() - start:.3f}", *sorted(addresses))
+
+
+def ask_as_android(interface: str, host: str) -> None:
+    start, addresses = time.monotonic(), list[str]()
+    for kind, family, length in [(1, socket.AF_INET, 4), (28, socket.AF_INET6, 16)]:
+        udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+        udp.settimeout(60)
+        query = struct.pack(">6H", 7, 0, 1, 0, 0, 0) + encode_name(host) + struct.pack(">2H", kind, 1)
+        udp.sendto(query, ("ff02::fb", 5353, 0, socket.if_nametoindex(interface)))
+        addresses.append(socket.inet_ntop(family, udp.recv(512)[-length:]))
+    print(f"{time.monotonic() - start:.3f}", *addresses)
+
+
 def hold(own_address: str, host: str) -> None:
     udp, name, address = open_mdns_socket(own_address), encode_name(host), socket.inet_aton(own_address)
     udp.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(MDNS_GROUP[0]) + address)
@@ -56,16 +78,19 @@ def hold(own_address: str, host: str) -> None:
                 udp.sendto(response, MDNS_GROUP if sender[1] == MDNS_GROUP[1] else sender)
 
 
-def print_pages(hosts: list[str], address: str, urls: list[str]) -> None:
-    rules = "".join(f"MAP {host} {address}, " for host in hosts)
-    with open_tab(f"--host-resolver-rules={rules}MAP * ~NOTFOUND") as tab:
+def print_pages(resolver_rules: list[str], urls: list[str]) -> None:
+    with open_tab(f"--host-resolver-rules={', '.join(resolver_rules)}, MAP * ~NOTFOUND") as tab:
         for url in urls:
             error = tab.run("Page.navigate", url=url)["result"].get("errorText")
             print(error or " ".join(tab.wait_for_object(READ_TEXT % url)["text"].split()))
 
 
 def browse(address: str, *urls: str) -> None:
-    print_pages(["*.local"], address, list(urls))
+    print_pages([f"MAP *.local {address}"], list(urls))
+
+
+def browse_resolved(*urls: str) -> None:
+    print_pages(["EXCLUDE *.local"], list(urls))
 
 
 class GreetingHandler(http.server.BaseHTTPRequestHandler):
@@ -86,7 +111,8 @@ def start_signed_server(host: str) -> str:
 
 
 def browse_signed(*hosts: str) -> None:
-    print_pages(list(hosts), "127.0.0.1", [start_signed_server(host) for host in hosts])
+    print_pages([f"MAP {host} 127.0.0.1" for host in hosts], [start_signed_server(host) for host in hosts])
 
 
-{"resolve": resolve, "hold": hold, "browse": browse, "browse-signed": browse_signed}[sys.argv[1]](*sys.argv[2:])
+COMMANDS = [resolve, look_up, ask_as_android, hold, browse, browse_resolved, browse_signed]
+{command.__name__.replace("_", "-"): command for command in COMMANDS}[sys.argv[1]](*sys.argv[2:])

@@ -287,15 +287,17 @@ fn check_musl_in_pod(cluster: &TestCluster) {
     let archive = create_image_archive("bramble/resolve:1", &layer, &json!({"Entrypoint": ["/resolve"]}));
     std::fs::write(cluster.working_dir_on_host(1).join("resolve.tar"), archive).expect("the node's disk");
     cluster.run(1, "kube-config load resolve.tar");
+    // Every name in this domain has the address 192.0.2.2, which only the short name `tv` may get.
+    cluster.run(1, "echo search lab.example >> /etc/resolv.conf");
     cluster.run(
         1,
-        "kubectl run musl --image=bramble/resolve:1 --restart=Never -- web web.default db-0.db out example.org nas.home any.lab.test nope.default.svc.cluster.local",
+        "kubectl run musl --image=bramble/resolve:1 --restart=Never -- web web.default db-0.db out example.org tv nas.home any.lab.test nope.default.svc.cluster.local",
     );
     assert_eq!(wait_for_container_exit(cluster, "musl"), "Error 1");
     let (web, db) =
         (cluster.cluster_ip("web"), cluster.run(1, &format!("{DIG} +short @10.0.0.10 db-0.db.default.svc")));
     let expected = format!(
-        "web {web}\nweb.default {web}\ndb-0.db {}\nout 192.0.2.1\nexample.org 192.0.2.1\nnas.home 192.168.1.50\n\
+        "web {web}\nweb.default {web}\ndb-0.db {}\nout 192.0.2.1\nexample.org 192.0.2.1\ntv 192.0.2.2\nnas.home 192.168.1.50\n\
          any.lab.test 192.168.1.3\nnope.default.svc.cluster.local Name does not resolve\n",
         db.trim()
     );

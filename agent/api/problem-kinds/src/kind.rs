@@ -107,6 +107,7 @@ problem_kinds! {
     InvalidRule = "InvalidRule", Down, NO_COMMAND;
     InvalidSecret = "InvalidSecret", Down, NO_COMMAND;
     LocalNameTaken = "LocalNameTaken", AtRisk, NO_COMMAND;
+    LocalNameNotAnnounced = "LocalNameNotAnnounced", Advice, NO_COMMAND;
     SiteRefused = "Refused", Down, NO_COMMAND;
     CertificateExpired = "CertificateExpired", Down, COMMAND;
     CertificateExpiresSoon = "CertificateExpiresSoon", AtRisk, COMMAND;

@@ -15,7 +15,7 @@ pub fn start_site_certificates(plane: &ControlPlane, data_dir: &Path) {
         kv: Arc::new(plane.store.clone()),
         sites: plane.sites.clone(),
         members: plane.roster.subscribe(),
-        cluster_host: dns::mdns::CLUSTER_HOSTNAME.trim_end_matches('.'),
+        cluster_host: cluster::pki::CLUSTER_LOCAL_NAME,
         budget_file: data_dir.join("certificate-budgets.json"),
         faults: plane.faults.clone(),
     };

@@ -1,6 +1,6 @@
 //! Runs cluster DNS on this node, for its pods and its own programs.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -31,6 +31,8 @@ pub struct ClusterDns {
     pub forwarder: Arc<ForwarderLauncher>,
     pub client: ApiClient,
     pub roster: MemberRoster,
+    pub announced_names: watch::Receiver<CustomNames>,
+    pub multicast_address: Option<Ipv4Addr>,
     pub watch_health: WatchHealth,
     pub metrics: Arc<DnsMetrics>,
     pub faults: problem_kinds::FaultRegistry,
@@ -76,6 +78,9 @@ impl ClusterDns {
             sockets: Some(sockets),
             custom_names,
             member_names: Some(member_names),
+            announced_names: Some(self.announced_names.clone()),
+            multicast_address: self.multicast_address,
+            read_search_domains: resolv_conf::search_domains,
             node_name: self.node_name.clone(),
             watch_health: self.watch_health.clone(),
             metrics: self.metrics.clone(),
@@ -123,11 +128,7 @@ async fn follow_members(
 ) {
     loop {
         let new_names = member_names(&members.borrow_and_update());
-        names.send_if_modified(|names| {
-            let is_changed = *names != new_names;
-            *names = new_names;
-            is_changed
-        });
+        names.send_if_modified(|names| std::mem::replace(names, new_names) != *names);
         if members.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -138,8 +139,7 @@ fn member_names(members: &[ClusterMember]) -> CustomNames {
     let mut names = CustomNames::default();
     for member in members {
         for address in &member.addresses {
-            // Each name of a node is a DNS name.
-            let _ = names.add_host(&member.name, &address.to_string());
+            names.add_address(&member.name, *address);
         }
     }
     names

@@ -317,6 +317,7 @@ struct NodeStarter<'a> {
     /// The addresses and pod networks of the nodes that do not answer.
     unreachable_networks: watch::Sender<BTreeSet<IpNet>>,
     home_network: watch::Sender<HomeNetwork>,
+    announced_names: watch::Sender<dns::CustomNames>,
 }
 
 impl<'a> NodeStarter<'a> {
@@ -353,6 +354,7 @@ impl<'a> NodeStarter<'a> {
             membership: MembershipStatus::default(),
             watch_health: WatchHealth::default(),
             unreachable_networks: watch::Sender::default(),
+            announced_names: watch::Sender::default(),
             raft_status,
             spawner,
             client,

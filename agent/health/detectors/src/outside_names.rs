@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dns::DnsMetrics;
+use dns::{DnsMetrics, FailedProbe};
 use problem_kinds::{
     FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, ProblemSeverity, Remedy, UpdateImpact,
 };
@@ -45,31 +45,41 @@ pub async fn report_outside_names(
             continue;
         }
         let servers = sys::run_blocking(list_servers.clone()).await;
-        if dns::probe_upstream_servers(&servers, &metrics).await {
-            if !was_online && let Err(error) = tokio::fs::write(&online_file, "").await {
-                tracing::debug!(%error, "cannot record that a name server has answered");
+        match dns::probe_upstream_servers(&servers, &metrics).await {
+            Ok(()) => {
+                if !was_online && let Err(error) = tokio::fs::write(&online_file, "").await {
+                    tracing::debug!(%error, "cannot record that a name server has answered");
+                }
+                (failed_intervals, was_online) = (0, true);
+                reporter.set([]);
             }
-            (failed_intervals, was_online) = (0, true);
-            reporter.set([]);
-        } else if failed_intervals >= MIN_FAILED_INTERVALS {
-            let severity = if was_online { ProblemSeverity::AtRisk } else { ProblemSeverity::Advice };
-            reporter.set([describe_fault(&node, &config_file, &servers).with_severity(severity)]);
+            Err(probes) if failed_intervals >= MIN_FAILED_INTERVALS => {
+                let severity = if was_online { ProblemSeverity::AtRisk } else { ProblemSeverity::Advice };
+                reporter.set([describe_fault(&node, &config_file, &probes).with_severity(severity)]);
+            }
+            Err(_) => {}
         }
     }
 }
 
-fn describe_fault(node: &str, config_file: &Path, servers: &[SocketAddr]) -> ObjectFault {
-    let addresses: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
-    let fact = match addresses.join(", ") {
+fn describe_fault(node: &str, config_file: &Path, probes: &[FailedProbe]) -> ObjectFault {
+    let results = probes.iter().map(|probe| match probe.response_code {
+        Some(code) => format!("{} answers {code}", probe.server.ip()),
+        None => format!("{} does not answer", probe.server.ip()),
+    });
+    let fact = match Vec::from_iter(results).join(", ") {
         list if list.is_empty() => format!("The node {node} knows no name server"),
-        list => format!("The node {node} gets no usable answer from its name servers ({list})"),
+        list => format!("Of the name servers of the node {node}, {list}"),
+    };
+    let first_step = if probes.iter().any(|probe| probe.response_code == Some("REFUSED")) {
+        "Allow the node in the name server, and raise the server's rate limit. Pi-hole refuses a client after 1,000 queries \
+         in a minute"
+    } else {
+        "Check the internet connection, and the router or other name server"
     };
     let file = config_file.display();
     let remedy = Remedy::new()
-        .physical(
-            "Check the internet connection, and the router or other name server",
-            PhysicalTask::CheckServer,
-        )
+        .physical(first_step, PhysicalTask::CheckServer)
         .correct_file(
             format!(
                 "To use another name server, set upstream_dns in {file} on {node}, and restart its agent"
@@ -82,4 +92,26 @@ fn describe_fault(node: &str, config_file: &Path, servers: &[SocketAddr]) -> Obj
         .with_explanation(format!("DNS names outside the cluster do not resolve. {fact}."))
         .with_remedy(remedy)
         .with_update_impact(UpdateImpact::Harmless)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_quotes_the_answer_of_each_server() {
+        let probe =
+            |number, response_code| FailedProbe { server: ([192, 168, 1, number], 53).into(), response_code };
+        let describe = |probes: &[FailedProbe]| {
+            format!("{:?}", describe_fault("node1", Path::new("config.toml"), probes))
+        };
+        let text = describe(&[probe(1, Some("REFUSED")), probe(2, None)]);
+        assert!(
+            text.contains("192.168.1.1 answers REFUSED, 192.168.1.2 does not answer")
+                && text.contains("rate limit"),
+            "{text}"
+        );
+        let text = describe(&[probe(1, Some("SERVFAIL"))]);
+        assert!(text.contains("answers SERVFAIL") && text.contains("internet connection"), "{text}");
+    }
 }

@@ -35,11 +35,22 @@ impl CustomNames {
         let host = parse_name(name).filter(|host| !host.is_root() && name != "*");
         let host = host.ok_or_else(|| CustomNameError::InvalidName(name.to_owned()))?;
         let address = address.parse().map_err(|_| CustomNameError::InvalidAddress(address.to_owned()))?;
+        self.insert_host(host, address);
+        Ok(())
+    }
+
+    /// Adds an address of a name that the API has validated.
+    pub fn add_address(&mut self, name: &str, address: IpAddr) {
+        if let Some(host) = parse_name(name) {
+            self.insert_host(host, address);
+        }
+    }
+
+    fn insert_host(&mut self, host: Name, address: IpAddr) {
         let addresses = self.hosts.entry(host).or_default();
         if !addresses.contains(&address) {
             addresses.push(address);
         }
-        Ok(())
     }
 
     /// Makes these servers answer all questions about a domain. The root domain stands for all names outside the

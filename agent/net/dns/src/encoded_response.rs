@@ -20,6 +20,11 @@ const AAAA_RECORD: u16 = 28;
 const MAX_CACHE_TTL: u32 = 300;
 /// The same for responses that a name or a record does not exist.
 const MAX_NEGATIVE_CACHE_TTL: u32 = 30;
+/// The time in seconds for negative responses without an SOA record, which dnsmasq and Pi-hole send for their own domains.
+const DEFAULT_NEGATIVE_CACHE_TTL: u32 = 5;
+/// The time in seconds for errors (RFC 9520) and for records with the TTL 0. Without it, one busy pod could get its node
+/// blocked: Pi-hole allows 1,000 queries in a minute.
+const MIN_CACHE_TTL: u32 = 1;
 
 /// The response code, flags and records of a response. Names in the records can refer to the question, so they fit
 /// each query with the same question, also if it has other upper and lower case letters.
@@ -111,6 +116,10 @@ impl EncodedResponse {
         })
     }
 
+    pub(crate) fn has_answers(&self) -> bool {
+        self.answers.count > 0
+    }
+
     pub(crate) fn is_truncated(&self) -> bool {
         self.flags & TRUNCATED != 0
     }
@@ -186,8 +195,11 @@ impl EncodedResponse {
 
     /// For how many seconds the response can be cached. `None` if it must not be cached.
     pub(crate) fn cache_ttl(&self) -> Option<u32> {
-        if self.is_truncated() || !matches!(self.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+        if self.is_truncated() {
             return None;
+        }
+        if !matches!(self.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+            return Some(MIN_CACHE_TTL);
         }
         let (mut ttl, mut position) = (None::<u32>, 0);
         while position < self.authorities.end {
@@ -205,7 +217,7 @@ impl EncodedResponse {
             };
             ttl = Some(ttl.map_or(record_ttl, |ttl| ttl.min(record_ttl)));
         }
-        ttl.filter(|ttl| *ttl > 0)
+        Some(ttl.unwrap_or(DEFAULT_NEGATIVE_CACHE_TTL).max(MIN_CACHE_TTL))
     }
 }
 

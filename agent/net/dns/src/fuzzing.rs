@@ -11,8 +11,7 @@ use tokio::time::Instant;
 
 use crate::corefile::parse_custom_corefile;
 use crate::encoded_response::{EncodedResponse, ResponseOptions};
-use crate::mdns::build_mdns_response;
-use crate::mdns::site_names::{MdnsPlan, SiteNameResponder};
+use crate::mdns::responder::{MdnsPlan, MdnsResponder};
 use crate::wire::{DnsQuery, ReceivedPacket, decode_message, parse_packet, read_question};
 
 /// Reads the input as a query, as the response of an upstream server, as multicast DNS, and as a Corefile. A response
@@ -39,9 +38,8 @@ pub fn check_messages(input: &[u8]) {
 
 fn check_mdns_message(message: &Message) {
     let (address, sender) = (Ipv4Addr::new(192, 0, 2, 1), SocketAddr::from(([192, 0, 2, 2], 5353)));
-    let _ = build_mdns_response(message, sender, address);
     let plan = MdnsPlan { site_hosts: Some(["web".to_owned()].into()), ..MdnsPlan::without_sites(address) };
-    let mut sites = SiteNameResponder::new(plan, Duration::ZERO, Instant::now());
+    let mut sites = MdnsResponder::new(plan, Duration::ZERO, Instant::now());
     while let Some(time) = sites.next_message_at() {
         sites.take_messages(time);
     }

@@ -39,10 +39,14 @@ pub use corefile::{CorefileProblem, find_corefile_problems};
 pub use custom_names::{CustomNameError, CustomNames};
 pub use metrics::DnsMetrics;
 pub use server::{DnsServer, DnsSockets};
-pub use upstream_forwarder::{look_up_ipv4_addresses, probe_upstream_servers};
+pub use upstream_forwarder::{FailedProbe, look_up_ipv4_addresses, probe_upstream_servers};
 pub use upstream_health::{UpstreamHealth, is_short_cluster_name};
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
 use api_client::watch::WatchHealth;
 use ipnet::IpNet;
@@ -76,6 +80,12 @@ pub struct DnsConfig {
     pub custom_names: CustomNames,
     /// The names of the cluster's nodes. All others take precedence over them.
     pub member_names: Option<watch::Receiver<CustomNames>>,
+    /// The names that the nodes announce with multicast DNS.
+    pub announced_names: Option<watch::Receiver<CustomNames>>,
+    /// The node's address in the network that is asked by multicast for names such as `printer.local`.
+    pub multicast_address: Option<Ipv4Addr>,
+    /// Returns the node's search domains. It is called for each query that needs them.
+    pub read_search_domains: fn() -> Vec<String>,
     /// The name of this node, for events.
     pub node_name: String,
     pub watch_health: WatchHealth,
@@ -99,6 +109,9 @@ impl DnsConfig {
             reverse_networks,
             custom_names: CustomNames::default(),
             member_names: None,
+            announced_names: None,
+            multicast_address: None,
+            read_search_domains: Vec::new,
             node_name: String::new(),
             watch_health: WatchHealth::default(),
             metrics: Arc::default(),

@@ -21,6 +21,7 @@ pub(crate) enum NameUpdate {
     ZoneComplete,
     ConfigMap(CustomCorefile),
     MemberNames(CustomNames),
+    AnnouncedNames(CustomNames),
     /// Follows the updates that the checkpoint covers.
     Checkpoint(Checkpoint),
 }
@@ -35,6 +36,8 @@ pub(crate) struct LocalNames {
     config_map: CustomCorefile,
     /// The names of all nodes, with their addresses.
     member_names: CustomNames,
+    /// The names that the nodes announce with multicast DNS.
+    pub(crate) announced_names: CustomNames,
 }
 
 impl LocalNames {
@@ -45,6 +48,7 @@ impl LocalNames {
             configured_names,
             config_map: CustomCorefile::default(),
             member_names: CustomNames::default(),
+            announced_names: CustomNames::default(),
         }
     }
 
@@ -54,6 +58,7 @@ impl LocalNames {
             NameUpdate::ZoneComplete => self.is_zone_complete = true,
             NameUpdate::ConfigMap(corefile) => self.config_map = corefile,
             NameUpdate::MemberNames(names) => self.member_names = names,
+            NameUpdate::AnnouncedNames(names) => self.announced_names = names,
             NameUpdate::Checkpoint(checkpoint) => checkpoint.mark_applied(),
         }
     }
@@ -80,6 +85,13 @@ impl LocalNames {
             return exact_entry;
         }
         self.custom_names().into_iter().find_map(|names| names.find_wildcard(name))
+    }
+
+    /// Returns `nas` for `nas.cluster.local`, unless `nas` has a custom entry.
+    pub(crate) fn find_short_name(&self, name: &Name) -> Option<Name> {
+        let short_name = Name::from_labels(name.iter().take(1)).ok()?;
+        (name.base_name() == self.zone.domain && self.find_custom_name(&short_name).is_none())
+            .then_some(short_name)
     }
 
     pub(crate) fn custom_names_of_address(&self, address: IpAddr) -> Vec<Name> {

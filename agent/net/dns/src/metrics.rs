@@ -15,6 +15,17 @@ const DURATION_BUCKETS: [f64; 16] = [
 const QUERY_TYPES: [&str; 8] = ["A", "AAAA", "CNAME", "MX", "PTR", "SRV", "TXT", "other"];
 const RESPONSE_CODES: [&str; 6] = ["NOERROR", "NXDOMAIN", "SERVFAIL", "REFUSED", "FORMERR", "other"];
 
+pub(crate) fn response_code_name(code: ResponseCode) -> &'static str {
+    match code {
+        ResponseCode::NoError => "NOERROR",
+        ResponseCode::NXDomain => "NXDOMAIN",
+        ResponseCode::ServFail => "SERVFAIL",
+        ResponseCode::Refused => "REFUSED",
+        ResponseCode::FormErr => "FORMERR",
+        _ => "other",
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueryTransport {
     Udp,
@@ -67,14 +78,7 @@ impl DnsMetrics {
 
     /// `duration` is the time since the query arrived.
     pub(crate) fn record_response(&self, code: ResponseCode, duration: Duration) {
-        self.responses.increment(match code {
-            ResponseCode::NoError => "NOERROR",
-            ResponseCode::NXDomain => "NXDOMAIN",
-            ResponseCode::ServFail => "SERVFAIL",
-            ResponseCode::Refused => "REFUSED",
-            ResponseCode::FormErr => "FORMERR",
-            _ => "other",
-        });
+        self.responses.increment(response_code_name(code));
         self.response_duration.observe(duration);
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use hickory_proto::{
     op::{Message, MessageType, OpCode, Query, ResponseCode},
-    rr::{Name, Record},
+    rr::{Name, RData, Record, rdata::CNAME},
 };
 use tokio::{
     sync::{Semaphore, watch},
@@ -20,10 +20,11 @@ use tokio::{
 
 use crate::{
     DnsMetrics,
+    custom_names::parse_name,
     encoded_response::{EncodedResponse, ResponseOptions},
     local_names::{LocalNames, NameUpdate},
     metrics::QueryTransport,
-    resolver::{LocalAnswer, Resolution, UpstreamQuestion, rename_records, resolve_question},
+    resolver::{LocalAnswer, Resolution, UpstreamQuestion, new_record, rename_records, resolve_question},
     response_cache::AgedResponse,
     upstream_forwarder::{ForwardError, UpstreamForwarder},
     wire::{DnsQuery, ReceivedPacket, decode_message, parse_packet},
@@ -65,6 +66,11 @@ enum PreparedAnswer {
         records: Vec<Record>,
         question: Box<UpstreamQuestion>,
     },
+    /// A pod has looked up a name without a dot, such as `nas`, and has reached the last domain of its search path.
+    SearchNodeDomains {
+        short_name: Name,
+        not_found: EncodedResponse,
+    },
 }
 
 /// The state of the server. One thread uses it, so it needs no locks.
@@ -74,17 +80,24 @@ pub(crate) struct QueryHandler {
     /// Answers by the cache keys of their queries.
     prepared_answers: RefCell<HashMap<Vec<u8>, Rc<PreparedAnswer>>>,
     forwarder: UpstreamForwarder,
+    read_search_domains: fn() -> Vec<String>,
     waiting_permits: Semaphore,
     metrics: Arc<DnsMetrics>,
 }
 
 impl QueryHandler {
-    pub(crate) fn new(names: LocalNames, forwarder: UpstreamForwarder, metrics: Arc<DnsMetrics>) -> Self {
+    pub(crate) fn new(
+        names: LocalNames,
+        forwarder: UpstreamForwarder,
+        read_search_domains: fn() -> Vec<String>,
+        metrics: Arc<DnsMetrics>,
+    ) -> Self {
         Self {
             is_zone_complete: watch::Sender::new(names.is_zone_complete),
             names: RefCell::new(names),
             prepared_answers: RefCell::default(),
             forwarder,
+            read_search_domains,
             waiting_permits: Semaphore::new(MAX_WAITING_QUERIES),
             metrics,
         }
@@ -172,8 +185,17 @@ impl QueryHandler {
                 message.answers = answer.records;
                 message.authorities = answer.authority;
                 message.additionals = answer.additional;
-                EncodedResponse::from_message(&message)
-                    .map_or_else(|| without_records(ResponseCode::ServFail), PreparedAnswer::Complete)
+                let is_unknown = answer.code == ResponseCode::NXDomain && message.answers.is_empty();
+                match (
+                    EncodedResponse::from_message(&message),
+                    names.find_short_name(&name).filter(|_| is_unknown),
+                ) {
+                    (Some(not_found), Some(short_name)) => {
+                        PreparedAnswer::SearchNodeDomains { short_name, not_found }
+                    }
+                    (Some(response), None) => PreparedAnswer::Complete(response),
+                    (None, _) => without_records(ResponseCode::ServFail),
+                }
             }
         }
     }
@@ -213,7 +235,36 @@ impl QueryHandler {
                 let response = self.follow_alias(query, records, question).await;
                 response.map(AgedResponse::new).ok_or(ForwardError::NoResponse)
             }
+            PreparedAnswer::SearchNodeDomains { short_name, not_found } => {
+                let response = self.search_node_domains(query, short_name).await;
+                Ok(AgedResponse::new(response.unwrap_or_else(|| not_found.clone())))
+            }
         }
+    }
+
+    /// Answers with an alias for the name in the first search domain of the node that has the name.
+    ///
+    /// Upstream adds these domains to the search path of pods. With `ndots:5`, pods then try `github.com.lan` before
+    /// `github.com`. That doubles the queries, and a wildcard record in such a domain captures every outside name.
+    async fn search_node_domains(&self, query: &DnsQuery, short_name: &Name) -> Option<EncodedResponse> {
+        let name = query.name()?;
+        for domain in (self.read_search_domains)().iter().filter_map(|domain| parse_name(domain)) {
+            // The pod has already tried the cluster's domains.
+            if domain.is_root() || name.base_name().zone_of(&domain) {
+                continue;
+            }
+            let Ok(target) = short_name.clone().append_domain(&domain) else { continue };
+            let target_query = query.with_name(&target)?;
+            if let Ok(found) = Box::pin(self.wait_for_answer(&target_query)).await
+                && found.response.code == ResponseCode::NoError
+            {
+                let mut message = new_response(&name, query, ResponseCode::NoError);
+                message.add_answer(new_record(&name, RData::CNAME(CNAME(target))));
+                message.add_answers(decode_response(&found, &target_query)?.answers);
+                return EncodedResponse::from_message(&message);
+            }
+        }
+        None
     }
 
     async fn resolve_upstream(
@@ -236,18 +287,23 @@ impl QueryHandler {
     ) -> Option<EncodedResponse> {
         let target_query = query.with_name(&question.name)?;
         // Without an error, some clients would conclude that the target does not exist.
-        let AgedResponse { response, age } = self
+        let response = self
             .resolve_upstream(&target_query, question.servers.clone())
             .await
             .unwrap_or_else(|_| AgedResponse::new(EncodedResponse::without_records(ResponseCode::ServFail)));
-        let options = ResponseOptions { max_len: MAX_TCP_MESSAGE_LEN, age, rotation: 0 };
-        let mut upstream_message = decode_message(&response.to_bytes(&target_query, options))?;
+        let mut upstream_message = decode_response(&response, &target_query)?;
         rename_records(&mut upstream_message.answers, &question.name, &question.owner);
-        let mut message = new_response(&query.name()?, query, response.code);
+        let mut message = new_response(&query.name()?, query, response.response.code);
         message.answers = [cname_records, &upstream_message.answers].concat();
         message.authorities = upstream_message.authorities;
         EncodedResponse::from_message(&message)
     }
+}
+
+fn decode_response(AgedResponse { response, age }: &AgedResponse, query: &DnsQuery) -> Option<Message> {
+    decode_message(
+        &response.to_bytes(query, ResponseOptions { max_len: MAX_TCP_MESSAGE_LEN, age: *age, rotation: 0 }),
+    )
 }
 
 /// Builds an authoritative response without records.

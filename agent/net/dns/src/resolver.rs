@@ -143,7 +143,7 @@ fn find_cname_target(records: &[Record], kind: RecordType) -> Option<Name> {
     kind.is_ip_addr().then_some(target)
 }
 
-fn new_record(owner: &Name, data: RData) -> Record {
+pub(crate) fn new_record(owner: &Name, data: RData) -> Record {
     Record::from_rdata(owner.clone(), LOCAL_RECORD_TTL, data)
 }
 
@@ -220,6 +220,9 @@ fn look_up_name<'a>(names: &'a LocalNames, name: &Name, kind: RecordType) -> Nam
     let has_own_servers = || names.find_stub_domain(name).is_some_and(|(domain, _)| !domain.is_root());
     if is_short_service_name(name) && !has_own_servers() {
         return look_up_in_zone(names, name, name.iter().len(), kind);
+    }
+    if let Some(ips) = names.announced_names.find(name).filter(|_| !has_own_servers()) {
+        return NameLookup::Addresses(ips.to_vec());
     }
     match parse_reverse_name(name) {
         Some(ip) => look_up_address(names, ip),

@@ -141,6 +141,7 @@ impl DnsServer {
         let (update_sender, updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let (watch_health, faults) = (self.config.watch_health.clone(), self.config.faults.clone());
         let (node_name, member_names) = (self.config.node_name.clone(), self.config.member_names.clone());
+        let announced_names = self.config.announced_names.clone();
         let stop = shutdown.child_token();
         let _stop_thread = stop.clone().drop_guard();
         let mut thread_end = self.start_thread(updates, stop).map_err(DnsError::Thread)?;
@@ -157,7 +158,8 @@ impl DnsServer {
             () = zone_sync::follow_cluster(client, &node_name, &watch_health, &faults, update_sender.clone()) => {
                 Err(DnsError::TaskEnded)
             }
-            () = follow_member_names(member_names, update_sender.clone()) => Err(DnsError::TaskEnded),
+            () = follow_names(member_names, NameUpdate::MemberNames, &update_sender) => Err(DnsError::TaskEnded),
+            () = follow_names(announced_names, NameUpdate::AnnouncedNames, &update_sender) => Err(DnsError::TaskEnded),
         }
     }
 
@@ -192,8 +194,14 @@ impl DnsServer {
         let server_ips = addresses.iter().map(SocketAddr::ip).collect();
         let zone = ClusterZone::new(domain, config.reverse_networks, server_ips);
         let names = LocalNames::new(zone, config.custom_names);
-        let forwarder = UpstreamForwarder::new(config.upstream, addresses, config.metrics.clone());
-        let handler = Rc::new(QueryHandler::new(names, forwarder, config.metrics));
+        let forwarder = UpstreamForwarder::new(
+            config.upstream,
+            addresses,
+            config.multicast_address,
+            config.metrics.clone(),
+        );
+        let handler =
+            Rc::new(QueryHandler::new(names, forwarder, config.read_search_domains, config.metrics));
         // Queries wait in the sockets meanwhile. Otherwise custom names would be sent to the upstream servers.
         if timeout(config_map_timeout, apply_updates_until_config_map(&mut updates, &handler)).await.is_err()
         {
@@ -226,11 +234,15 @@ async fn apply_updates_until_config_map(updates: &mut mpsc::Receiver<NameUpdate>
     }
 }
 
-/// Sends the names of the cluster's nodes after each change.
-async fn follow_member_names(names: Option<watch::Receiver<CustomNames>>, updates: mpsc::Sender<NameUpdate>) {
+/// Sends the names after each change.
+async fn follow_names(
+    names: Option<watch::Receiver<CustomNames>>,
+    build_update: fn(CustomNames) -> NameUpdate,
+    updates: &mpsc::Sender<NameUpdate>,
+) {
     let Some(mut names) = names else { return std::future::pending().await };
     loop {
-        let update = NameUpdate::MemberNames(names.borrow_and_update().clone());
+        let update = build_update(names.borrow_and_update().clone());
         if updates.send(update).await.is_err() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Asks upstream DNS servers about names that are not local.
+//! Asks upstream DNS servers about names that are not local, and the machines of the LAN about names such as `printer.local`.
 
 use std::{
     cell::RefCell,
@@ -16,19 +16,23 @@ use futures::{
     stream::FuturesUnordered,
 };
 use hickory_proto::{
-    op::{Query, ResponseCode},
+    op::{Message, MessageType, OpCode, Query, ResponseCode},
     rr::{Name, RData, RecordType},
     serialize::binary::BinEncodable,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
+    sync::Semaphore,
     time::{Instant, sleep, timeout},
 };
 
 use crate::{
     DnsMetrics, UpstreamServers,
     encoded_response::{EncodedResponse, ResponseOptions},
+    mdns::lookup::{is_multicast_name, look_up_by_multicast},
+    metrics::response_code_name,
+    resolver::new_record,
     response_cache::{AgedResponse, ResponseCache},
     wire::{
         AUTHENTIC_DATA, CHECKING_DISABLED, DnsQuery, HEADER_LEN, IS_RESPONSE, OPT_RECORD_LEN,
@@ -52,6 +56,8 @@ const FAILED_SERVER_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_UNRELATED_PACKETS: usize = 8;
 /// Some servers send longer responses than a query allows.
 const UDP_BUFFER_LEN: usize = 4096;
+/// Maximum number of simultaneous lookups by multicast. Each multicast wakes all devices, and is slow in Wi-Fi.
+const MAX_MULTICAST_LOOKUPS: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ForwardError {
@@ -77,9 +83,16 @@ impl UpstreamForwarder {
     pub(crate) fn new(
         upstream: UpstreamServers,
         own_addresses: Vec<SocketAddr>,
+        multicast_address: Option<Ipv4Addr>,
         metrics: Arc<DnsMetrics>,
     ) -> Self {
-        let servers = ServerSelector { upstream, own_addresses, failures: RefCell::default() };
+        let servers = ServerSelector {
+            upstream,
+            own_addresses,
+            failures: RefCell::default(),
+            multicast_address,
+            multicast_permits: Semaphore::new(MAX_MULTICAST_LOOKUPS),
+        };
         Self {
             servers: Rc::new(servers),
             cache: RefCell::default(),
@@ -117,7 +130,7 @@ impl UpstreamForwarder {
         let lookup = pending_lookup.unwrap_or_else(|| {
             self.metrics.cache_misses.increment();
             let (servers, query) = (self.servers.clone(), query.clone());
-            let lookup = async move { servers.ask_one_after_another(&query, stub_servers).await };
+            let lookup = async move { servers.look_up(&query, stub_servers).await };
             let lookup = lookup.boxed_local().shared();
             self.pending_lookups.borrow_mut().insert(key.clone(), lookup.clone());
             lookup
@@ -146,6 +159,8 @@ struct ServerSelector {
     own_addresses: Vec<SocketAddr>,
     /// The servers that did not respond recently.
     failures: RefCell<HashMap<SocketAddr, ServerFailures>>,
+    multicast_address: Option<Ipv4Addr>,
+    multicast_permits: Semaphore,
 }
 
 struct ServerFailures {
@@ -176,6 +191,36 @@ impl ServerSelector {
         let earlier_count = failures.get(&server).map_or(0, |failures| failures.missed_queries);
         let missed_queries = earlier_count.saturating_add(count);
         failures.insert(server, ServerFailures { missed_queries, last_missed_at: Instant::now() });
+    }
+
+    /// Asks the servers, and for a name such as `printer.local` also the machines of the LAN. The servers come first, because
+    /// some networks use that domain for their own records.
+    async fn look_up(&self, query: &DnsQuery, stub_servers: Option<Arc<[SocketAddr]>>) -> LookupResult {
+        let unicast = self.ask_one_after_another(query, stub_servers).shared();
+        let Some((own_address, name)) = self.multicast_address.zip(query.name().filter(is_multicast_name))
+        else {
+            return unicast.await;
+        };
+        if let Ok(Ok(response)) = timeout(NEXT_SERVER_DELAY, unicast.clone()).await
+            && response.code == ResponseCode::NoError
+            && response.has_answers()
+        {
+            return Ok(response);
+        }
+        let _permit = self.multicast_permits.try_acquire().map_err(|_| ForwardError::NoResponse)?;
+        let addresses = look_up_by_multicast(own_address, &name).await.unwrap_or_default();
+        if addresses.is_empty() {
+            return unicast.await;
+        }
+        // Queries for other types learn only that the name exists. Many machines would ignore them.
+        let mut message = Message::new(0, MessageType::Response, OpCode::Query);
+        message.add_query(Query::query(name.clone(), query.query_type()));
+        if query.query_type() == RecordType::A {
+            message.add_answers(
+                addresses.into_iter().map(|address| new_record(&name, RData::A(address.into()))),
+            );
+        }
+        EncodedResponse::from_message(&message).map(Rc::new).ok_or(ForwardError::NoResponse)
     }
 
     /// Asks one server after another, and returns the first useful response. The queries to slow servers stay open while
@@ -231,16 +276,28 @@ impl ServerSelector {
     }
 }
 
-/// Returns whether one of the servers resolves names outside the cluster.
-pub async fn probe_upstream_servers(servers: &[SocketAddr], metrics: &DnsMetrics) -> bool {
-    let queries = metrics.upstream.probe_queries();
-    let mut probes = Vec::new();
-    for query in &queries {
-        probes.extend(
-            servers.iter().map(|server| timeout(SERVER_TIMEOUT, query_server_once(*server, query, false))),
-        );
-    }
-    join_all(probes).await.iter().flatten().flatten().any(|response| !is_error_response(response))
+/// A server that resolves no names outside the cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FailedProbe {
+    pub server: SocketAddr,
+    /// The code of its response, such as `REFUSED`. `None` if the server did not respond.
+    pub response_code: Option<&'static str>,
+}
+
+/// Succeeds if one of the servers resolves names outside the cluster.
+pub async fn probe_upstream_servers(
+    servers: &[SocketAddr],
+    metrics: &DnsMetrics,
+) -> Result<(), Vec<FailedProbe>> {
+    let queries = &metrics.upstream.probe_queries();
+    let probes = servers.iter().map(|&server| async move {
+        let probes =
+            queries.iter().map(|query| timeout(SERVER_TIMEOUT, query_server_once(server, query, false)));
+        let responses = Vec::from_iter(join_all(probes).await.into_iter().flatten().flatten());
+        let response_code = responses.last().map(|response| response_code_name(response.code));
+        responses.iter().all(is_error_response).then_some(FailedProbe { server, response_code })
+    });
+    join_all(probes).await.into_iter().collect::<Option<_>>().map_or(Ok(()), Err)
 }
 
 /// Returns the addresses from the first server that answers, or `None` if no server answers.
@@ -395,7 +452,7 @@ mod tests {
         let query = parse_query(&query_message("git.corp.example.", RecordType::A));
         for has_newer_lookup in [false, true] {
             let upstream = UpstreamServers::Fixed(Vec::new());
-            let forwarder = UpstreamForwarder::new(upstream, Vec::new(), Arc::default());
+            let forwarder = UpstreamForwarder::new(upstream, Vec::new(), None, Arc::default());
             let is_cached = || forwarder.cached_response(&query.cache_key()).is_some();
             let old_lookup = add_pending_lookup(&forwarder, &query);
             let mut client = pin!(forwarder.resolve(&query, None));

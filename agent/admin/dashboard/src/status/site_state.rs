@@ -14,6 +14,8 @@ use super::problem_rows::FailingObjects;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) enum SiteState {
     Ready,
+    /// The site works, but its name leads to another machine or to none.
+    NotAnnounced,
     /// Its workload is scaled to zero.
     Stopped,
     /// The machine behind its ExternalName does not answer.
@@ -28,6 +30,7 @@ impl SiteState {
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Ready => "ready",
+            Self::NotAnnounced => "name not announced",
             Self::Stopped => "stopped",
             Self::Asleep => "asleep",
             Self::Unknown => "unknown",
@@ -39,7 +42,7 @@ impl SiteState {
     pub(crate) fn status_style(self) -> StatusStyle {
         match self {
             Self::Ready => StatusStyle::Healthy,
-            Self::Stopped | Self::Asleep | Self::Unknown => StatusStyle::Inactive,
+            Self::NotAnnounced | Self::Stopped | Self::Asleep | Self::Unknown => StatusStyle::Inactive,
             Self::Degraded | Self::Down => StatusStyle::Problem,
         }
     }
@@ -47,7 +50,8 @@ impl SiteState {
     /// The state of an address whose paths have these two states.
     pub(super) fn combine(self, other: Self) -> Self {
         match (self.min(other), self.max(other)) {
-            (Self::Ready | Self::Degraded, Self::Down) | (Self::Ready, Self::Stopped) => Self::Degraded,
+            (Self::Ready | Self::NotAnnounced | Self::Degraded, Self::Down)
+            | (Self::Ready, Self::Stopped) => Self::Degraded,
             (_, worst) => worst,
         }
     }

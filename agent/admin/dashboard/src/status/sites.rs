@@ -36,13 +36,18 @@ pub(super) fn collect_sites(
     filter: &RowFilter,
 ) -> Vec<SiteLink> {
     let (mut sites, mut indexes) = (Vec::<SiteLink>::new(), BTreeMap::<String, usize>::new());
+    let host_faults = machines.object_faults().filter(|(_, fault)| fault.kind == "Host");
+    let unannounced_hosts = Vec::from_iter(host_faults.filter_map(|(_, fault)| SiteHost::parse(&fault.name)));
     let mut add_sites = |object: SiteObject<'_>, addresses: &[SiteAddress]| {
         for site in addresses {
             let address = site.to_string();
             if !filter.matches_namespace(object.namespace) {
                 continue;
             }
-            let state = judge_site(&object, cache, machines, failing);
+            let mut state = judge_site(&object, cache, machines, failing);
+            if unannounced_hosts.contains(&site.host) {
+                state = state.max(SiteState::NotAnnounced);
+            }
             match indexes.entry(address.clone()) {
                 Entry::Occupied(index) => {
                     sites[*index.get()].state = sites[*index.get()].state.combine(state)

@@ -1,6 +1,6 @@
 //! Starts the parts of a node that concern its membership in the cluster, and the cluster's state and images.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -42,6 +42,12 @@ impl NodeStarter<'_> {
         ));
     }
 
+    /// A node with an IPv6 address uses no multicast DNS.
+    pub(super) fn multicast_address(&self) -> Option<Ipv4Addr> {
+        let IpAddr::V4(address) = self.state.member.addresses.first()? else { return None };
+        Some(*address)
+    }
+
     pub(super) fn start_member_discovery(&self) {
         let member_discovery = MemberDiscovery {
             own_member: self.state.member.clone(),
@@ -50,7 +56,7 @@ impl NodeStarter<'_> {
             leader_unreachable: self.plane.leader_dialer.leader_unreachable.clone(),
             tls: self.plane.tls.raft_client.subscribe(),
         };
-        if let Some(IpAddr::V4(address)) = self.state.member.addresses.first().copied() {
+        if let Some(address) = self.multicast_address() {
             let multicast_names = MulticastNames {
                 own_address: address,
                 settings: self.state.settings.clone(),
@@ -59,6 +65,7 @@ impl NodeStarter<'_> {
                 floating_addresses: self.floating_addresses.clone(),
                 roster: self.plane.roster.clone(),
                 faults: self.spawner.faults.clone(),
+                announced_names: self.announced_names.clone(),
             };
             self.spawner.spawn_until_shutdown(multicast_names.run());
             self.spawner.spawn_until_shutdown(member_discovery.search_when_leader_is_unreachable(address));

@@ -338,6 +338,8 @@ impl NodeStarter<'_> {
             node_name: name.clone(),
             network: pod_network.clone(),
             client: self.client.with_progress(&self.progress.dns),
+            announced_names: self.announced_names.subscribe(),
+            multicast_address: self.multicast_address(),
             roster: self.plane.roster.clone(),
             watch_health: self.watch_health.clone(),
             metrics: self.metrics.dns.clone(),

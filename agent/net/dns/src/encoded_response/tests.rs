@@ -113,12 +113,14 @@ fn ttls_decrease_with_age_and_limit_the_cache() {
     let message = decode(&response.to_bytes(&query, ResponseOptions { age: 50, ..OPTIONS }));
     assert_eq!(message.answers.iter().map(|record| record.ttl).collect::<Vec<_>>(), [10, 10]);
     let mut negative = response_message([]);
-    assert_eq!(EncodedResponse::from_message(&negative).unwrap().cache_ttl(), None);
+    assert_eq!(EncodedResponse::from_message(&negative).unwrap().cache_ttl(), Some(5));
     let soa = SOA::new(web(), web(), 1, 7200, 1800, 86400, 20);
     negative.add_authority(Record::from_rdata(web(), 3600, RData::SOA(soa)));
     negative.metadata.response_code = ResponseCode::NXDomain;
     assert_eq!(EncodedResponse::from_message(&negative).unwrap().cache_ttl(), Some(20));
     negative.metadata.response_code = ResponseCode::ServFail;
+    assert_eq!(EncodedResponse::from_message(&negative).unwrap().cache_ttl(), Some(1));
+    negative.metadata.truncation = true;
     assert_eq!(EncodedResponse::from_message(&negative).unwrap().cache_ttl(), None);
 }
 

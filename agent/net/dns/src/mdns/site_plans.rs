@@ -1,4 +1,5 @@
-//! Tells the multicast DNS responder which names lead to which address, and reports names that other machines have.
+//! Tells the multicast DNS responder and cluster DNS which names lead to which address, and reports the names of sites that
+//! are not announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,9 +12,12 @@ use floating_address::FloatingAddresses;
 use futures::future::join_all;
 use problem_kinds::{FaultRegistry, ObjectFault, PhysicalTask, ProblemKind, Remedy, UpdateImpact};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
-use super::{MdnsPlan, TakenHosts, run_mdns_responder};
+use super::lookup::is_multicast_name;
+use super::responder::{MdnsPlan, NameConflicts};
+use super::run_mdns_responder;
+use crate::custom_names::{CustomNames, parse_name};
 use crate::node::resolv_conf;
 
 /// Limits the multicasts and lookups that the Ingresses of a cluster can cause.
@@ -34,84 +38,104 @@ pub struct MulticastNames {
     pub floating_addresses: FloatingAddresses,
     pub roster: MemberRoster,
     pub faults: FaultRegistry,
+    /// Gets the names that the nodes announce, for cluster DNS.
+    pub announced_names: watch::Sender<CustomNames>,
 }
 
 impl MulticastNames {
     /// Runs until the future is dropped. No goodbye is sent then, because sites continue while the agent restarts.
     pub async fn run(self) {
-        let reporter = self.faults.add_reporter(FAULT_DELAY).judging(&[ProblemKind::LocalNameTaken]);
-        let report = |taken: &TakenHosts| {
-            reporter.set(taken.iter().map(|(host, address)| describe_taken_host(host, *address)));
-        };
         let plan = watch::Sender::new(MdnsPlan::without_sites(self.own_address));
-        let hosts = watch::Sender::new(None);
+        let (hosts, conflicts) = (watch::Sender::new(None), watch::Sender::default());
         tokio::join!(
             self.look_up_hosts(&hosts),
-            self.publish_plans(hosts.subscribe(), &plan),
-            run_mdns_responder(self.own_address, plan.subscribe(), &report),
+            self.publish_plans(hosts.subscribe(), conflicts.subscribe(), &plan),
+            run_mdns_responder(self.own_address, plan.subscribe(), &conflicts),
         );
     }
 
     async fn look_up_hosts(&self, results: &watch::Sender<UnicastAddresses>) {
-        let mut site_hosts = self.site_hosts.clone();
+        let (mut site_hosts, mut next_round) = (self.site_hosts.clone(), Instant::now());
         while let Ok(hosts) = site_hosts.wait_for(Option::is_some).await.map(|hosts| hosts.clone()) {
-            let hosts: Vec<String> = hosts
-                .into_iter()
-                .flatten()
-                .filter(|host| self.is_site_name(host))
-                .take(MAX_SITE_HOSTS)
-                .collect();
-            let has_hosts = !hosts.is_empty();
+            let hosts = Vec::from_iter(hosts.into_iter().flatten().filter(|host| self.is_site_host(host)));
+            let earlier = results.borrow().clone().unwrap_or_default();
+            let is_round_due = Instant::now() >= next_round;
+            if is_round_due {
+                next_round = Instant::now() + LOOKUP_INTERVAL;
+            }
             let mut servers = self.upstream_dns.clone();
-            if has_hosts && servers.is_empty() {
+            if !hosts.is_empty() && servers.is_empty() {
                 servers = sys::run_blocking(resolv_conf::nameserver_addresses).await;
             }
             // A public server knows no such name, and need not learn it.
             servers.retain(|server| matches!(server.ip(), IpAddr::V4(address) if address.is_private()));
-            let answers =
-                join_all(hosts.iter().map(|host| crate::look_up_ipv4_addresses(&servers, host))).await;
-            results.send_modify(|results| {
-                let mut earlier = results.take().unwrap_or_default();
-                let entries = hosts.into_iter().zip(answers).map(|(host, answer)| {
-                    let addresses = answer.or_else(|| earlier.remove(&host)).unwrap_or_default();
-                    (host, addresses)
-                });
-                *results = Some(entries.collect());
-            });
+            let look_up = async |(index, host): (usize, &String)| {
+                // Between two rounds, only new hosts are looked up. A restore would otherwise exceed the rate limit of Pi-hole.
+                let is_due = index < MAX_SITE_HOSTS && (is_round_due || !earlier.contains_key(host));
+                let answer = if is_due { crate::look_up_ipv4_addresses(&servers, host).await } else { None };
+                (host.clone(), answer.or_else(|| earlier.get(host).cloned()).unwrap_or_default())
+            };
+            let mut lookups = Vec::new();
+            for host in hosts.iter().enumerate() {
+                lookups.push(look_up(host));
+            }
+            results.send_replace(Some(join_all(lookups).await.into_iter().collect()));
             tokio::select! {
                 change = site_hosts.changed() => if change.is_err() { return },
-                () = sleep(LOOKUP_INTERVAL), if has_hosts => {}
+                () = sleep_until(next_round), if !hosts.is_empty() => {}
             }
         }
     }
 
-    /// Many clients send only names with two labels to multicast DNS.
-    fn is_site_name(&self, host: &str) -> bool {
-        host.strip_suffix(LOCAL_DOMAIN).is_some_and(|label| !label.contains(['.', '*']))
-            && host != CLUSTER_LOCAL_NAME
-            && host != self.settings.domain
+    /// False for the names that the cluster has anyway.
+    fn is_site_host(&self, host: &str) -> bool {
+        host != CLUSTER_LOCAL_NAME && !format!(".{host}").ends_with(&format!(".{}", self.settings.domain))
     }
 
     async fn publish_plans(
         &self,
         mut hosts: watch::Receiver<UnicastAddresses>,
+        mut conflicts: watch::Receiver<NameConflicts>,
         plan: &watch::Sender<MdnsPlan>,
     ) {
+        let kinds = [ProblemKind::LocalNameTaken, ProblemKind::LocalNameNotAnnounced];
+        let reporter = self.faults.add_reporter(FAULT_DELAY).judging(&kinds);
         let mut members = self.roster.subscribe();
         let mut statuses = self.floating_addresses.statuses.subscribe();
         let mut address_settings = self.floating_addresses.settings.subscribe();
         loop {
             let new_plan = self.build_plan(&hosts.borrow_and_update());
-            if *plan.borrow() != new_plan {
-                plan.send_replace(new_plan);
+            let current_conflicts = conflicts.borrow_and_update().clone();
+            if current_conflicts.is_complete {
+                reporter.set(list_faults(&new_plan, &hosts.borrow(), &current_conflicts));
             }
+            let names = self.list_announced_names(&new_plan, &current_conflicts);
+            self.announced_names.send_if_modified(|value| std::mem::replace(value, names) != *value);
+            plan.send_if_modified(|value| std::mem::replace(value, new_plan) != *value);
             tokio::select! {
                 _ = hosts.changed() => {}
+                _ = conflicts.changed() => {}
                 _ = statuses.changed() => {}
                 _ = address_settings.changed() => {}
                 Ok(()) = members.changed() => {}
             }
         }
+    }
+
+    /// Includes the names of the nodes, because systemd-resolved ignores queries from its own machine.
+    fn list_announced_names(&self, plan: &MdnsPlan, conflicts: &NameConflicts) -> CustomNames {
+        let mut names = CustomNames::default();
+        let sites =
+            plan.site_hosts.iter().flatten().filter(|host| !conflicts.competitors.contains_key(*host));
+        for host in sites.map(String::as_str).chain(plan.serves_cluster_name.then_some(CLUSTER_LOCAL_NAME)) {
+            names.add_address(host, plan.answer.into());
+        }
+        for member in self.roster.get().iter() {
+            for address in &member.addresses {
+                names.add_address(&format!("{}{LOCAL_DOMAIN}", member.name), *address);
+            }
+        }
+        names
     }
 
     fn build_plan(&self, hosts: &UnicastAddresses) -> MdnsPlan {
@@ -129,9 +153,9 @@ impl MulticastNames {
             members.iter().any(|member| host.strip_suffix(LOCAL_DOMAIN) == Some(member.name.as_str()))
         };
         let site_hosts = hosts.as_ref().map(|hosts| {
-            let free = hosts
-                .iter()
-                .filter(|(host, addresses)| !is_node_name(host) && !addresses.iter().any(leads_elsewhere));
+            let free = hosts.iter().take(MAX_SITE_HOSTS).filter(|(host, addresses)| {
+                can_be_announced(host) && !is_node_name(host) && !addresses.iter().any(leads_elsewhere)
+            });
             free.map(|(host, _)| host.clone()).collect()
         });
         cluster_addresses.extend(self.floating_addresses.statuses.borrow().keys());
@@ -147,6 +171,43 @@ impl MulticastNames {
     }
 }
 
+fn can_be_announced(host: &str) -> bool {
+    parse_name(host).is_some_and(|name| is_multicast_name(&name))
+}
+
+fn list_faults(plan: &MdnsPlan, hosts: &UnicastAddresses, conflicts: &NameConflicts) -> Vec<ObjectFault> {
+    // A name that another responder leads to the cluster, such as an alias of Avahi, is not taken.
+    let taken = conflicts.competitors.iter().filter(|(_, address)| !plan.cluster_addresses.contains(address));
+    let mut faults = Vec::from_iter(taken.map(|(host, address)| describe_taken_host(host, *address)));
+    for (index, (host, addresses)) in hosts.iter().flatten().enumerate() {
+        if index == MAX_SITE_HOSTS {
+            let reason = format!("they announce only the first {MAX_SITE_HOSTS} names in alphabetical order");
+            faults.push(describe_unannounced_host(host, &reason));
+            break;
+        }
+        if addresses.is_empty() && !can_be_announced(host) {
+            faults.push(describe_unannounced_host(
+                host,
+                "most devices ask only for names of the form NAME.local",
+            ));
+        }
+    }
+    faults
+}
+
+fn describe_unannounced_host(host: &str, reason: &str) -> ObjectFault {
+    let remedy = Remedy::new()
+        .physical(
+            "Give the site another host, or enter the name with the site's address in your router or name server",
+            PhysicalTask::ConfigureRouter,
+        )
+        .advise("If your devices resolve the name in another way, mute this problem");
+    ObjectFault::new(ProblemKind::LocalNameNotAnnounced, "Host", "", host)
+        .with_explanation(format!("The nodes do not announce the name {host}, because {reason}."))
+        .with_remedy(remedy)
+        .with_update_impact(UpdateImpact::Harmless)
+}
+
 fn describe_taken_host(host: &str, address: IpAddr) -> ObjectFault {
     let remedy = Remedy::new()
         .physical(
@@ -160,4 +221,31 @@ fn describe_taken_host(host: &str, address: IpAddr) -> ObjectFault {
         ))
         .with_remedy(remedy)
         .with_update_impact(UpdateImpact::Harmless)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_lead_elsewhere_or_nowhere_are_faults() {
+        let (node, printer) = (Ipv4Addr::new(192, 168, 1, 2), Ipv4Addr::new(192, 168, 1, 9));
+        let plan = MdnsPlan { cluster_addresses: [node.into()].into(), ..MdnsPlan::without_sites(node) };
+        let competitors = [("alias.local", node), ("printer.local", printer)];
+        let competitors = competitors.map(|(host, address)| (host.to_owned(), address.into())).into();
+        let names = ["*.local", "alias.local", "printer.local", "shopping.local", "wiki.pi.local"];
+        let mut hosts = BTreeMap::from(names.map(|host| (host.to_owned(), Vec::new())));
+        hosts.insert("entered.pi.local".to_owned(), vec![node]);
+        hosts.extend((0..MAX_SITE_HOSTS).map(|number| (format!("z{number:03}.local"), Vec::new())));
+        let faults = list_faults(&plan, &Some(hosts), &NameConflicts { competitors, is_complete: true });
+        assert_eq!(
+            Vec::from_iter(faults.iter().map(|fault| format!("{} {}", fault.name, fault.reason))),
+            [
+                "printer.local LocalNameTaken",
+                "*.local LocalNameNotAnnounced",
+                "wiki.pi.local LocalNameNotAnnounced",
+                "z194.local LocalNameNotAnnounced"
+            ]
+        );
+    }
 }

@@ -35,6 +35,20 @@ pub fn nameserver_addresses() -> Vec<SocketAddr> {
     servers.into_iter().map(|ip| SocketAddr::new(ip, 53)).collect()
 }
 
+pub fn search_domains() -> Vec<String> {
+    parse_search_domains(&read_without_agent())
+}
+
+/// The last line with one of the two keywords counts, as in glibc.
+fn parse_search_domains(text: &str) -> Vec<String> {
+    let domains = text
+        .lines()
+        .map(str::split_whitespace)
+        .rev()
+        .find_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
+    domains.into_iter().flatten().map(str::to_owned).collect()
+}
+
 fn read_without_agent() -> String {
     let read = |path| remove_node_dns(&std::fs::read_to_string(path).unwrap_or_default());
     select_resolv_conf(["/etc/resolv.conf", SYSTEMD_RESOLV_CONF].map(read))
@@ -113,5 +127,9 @@ mod tests {
         let text = "#nameserver 1.1.1.1\n nameserver\t10.0.0.1 # mine\nnameservers 2.2.2.2\nnameserver\nnameserver ::1\n";
         let expected: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
         assert_eq!(parse_nameservers(text).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            parse_search_domains("domain old\nsearch\tlan fritz.box.\n#search other\n"),
+            ["lan", "fritz.box."]
+        );
     }
 }

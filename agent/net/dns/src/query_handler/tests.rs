@@ -10,8 +10,8 @@ use crate::{
 /// A server without upstream servers.
 pub(crate) fn test_handler() -> QueryHandler {
     let upstream = UpstreamServers::Fixed(Vec::new());
-    let forwarder = UpstreamForwarder::new(upstream, Vec::new(), Arc::default());
-    QueryHandler::new(resolver::tests::test_names(), forwarder, Arc::default())
+    let forwarder = UpstreamForwarder::new(upstream, Vec::new(), None, Arc::default());
+    QueryHandler::new(resolver::tests::test_names(), forwarder, Vec::new, Arc::default())
 }
 
 fn resolve(handler: &QueryHandler, name: &str, kind: RecordType) -> Message {

@@ -1,4 +1,4 @@
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, ResponseCode},
@@ -33,6 +33,7 @@ struct TestServer {
 fn start_empty_server(upstream: UpstreamServers, custom_names: CustomNames) -> TestServer {
     let config = DnsConfig {
         custom_names,
+        read_search_domains: || ["svc.cluster.local", ".", "lan", "family.example"].map(String::from).into(),
         ..DnsConfig::new(vec!["127.0.0.1:0".parse().unwrap()], "cluster.local", upstream, Vec::new())
     };
     let server = start_bound_server(DnsServer::bind(config).unwrap());
@@ -325,6 +326,74 @@ async fn stub_domains_are_resolved_by_their_own_servers() {
     // The records of a rewritten name get the name of the question.
     let answers = server.query("git.home.").await.answers;
     assert_eq!(answers.iter().map(|record| record.name.to_ascii()).collect::<Vec<_>>(), ["git.home."]);
+}
+
+#[tokio::test]
+async fn only_names_without_a_dot_get_the_search_domains_of_the_node() {
+    let router = UpstreamServer::start(|query| match query.queries[0].name().to_ascii() {
+        name if name == "nas.lan." || name.ends_with(".family.example.") => address_response(query),
+        _ => new_response(query, ResponseCode::NXDomain),
+    })
+    .await;
+    let server = start_server(vec![router.address]).await;
+    let mut names = CustomNames::default();
+    names.add_host("node1", "192.0.2.7").unwrap();
+    names.add_host("tv.lan", "192.0.2.8").unwrap();
+    server.updates.send(NameUpdate::MemberNames(names)).await.unwrap();
+    while server.query("node1.").await.answers.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    router.queries.lock().clear();
+    for (name, expected) in [
+        ("nas", "nas.lan. 192.0.2.1"),
+        ("tv", "tv.lan. 192.0.2.8"),
+        ("wiki", "wiki.family.example. 192.0.2.1"),
+        ("wiki", "wiki.family.example. 192.0.2.1"),
+        ("node1", ""),
+        ("api.weather.test", ""),
+    ] {
+        let response = server.query(&format!("{name}.cluster.local.")).await;
+        let answers = Vec::from_iter(response.answers.iter().map(|record| record.data.to_string()));
+        assert_eq!(answers.join(" "), expected);
+        assert_eq!(response.metadata.response_code == ResponseCode::NXDomain, expected.is_empty(), "{name}");
+    }
+    let asked =
+        BTreeSet::from_iter(router.queries.lock().iter().map(|query| query.queries[0].name().to_ascii()));
+    assert_eq!(Vec::from_iter(asked), ["nas.lan.", "wiki.family.example.", "wiki.lan."]);
+}
+
+#[tokio::test]
+async fn announced_names_give_way_to_the_entries_of_the_owner() {
+    let corp_server = UpstreamServer::start(address_response).await;
+    let (mut custom_names, mut announced_names) = (CustomNames::default(), CustomNames::default());
+    custom_names.add_stub_domain("corp.local", [corp_server.address.to_string().as_str()]).unwrap();
+    custom_names.add_host("wiki.local", "192.0.2.2").unwrap();
+    for host in ["corp.local", "wiki.local", "shopping.local"] {
+        announced_names.add_host(host, "192.0.2.3").unwrap();
+    }
+    let server = start_empty_server(UpstreamServers::Fixed(Vec::new()), custom_names);
+    server.updates.send(NameUpdate::AnnouncedNames(announced_names)).await.unwrap();
+    while server.query("shopping.local.").await.answers.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    for (name, address) in
+        [("corp.local.", "192.0.2.1"), ("wiki.local.", "192.0.2.2"), ("Shopping.local.", "192.0.2.3")]
+    {
+        assert_eq!(server.query(name).await.answers[0].data.to_string(), address);
+    }
+}
+
+#[tokio::test]
+async fn probe_has_the_answer_of_each_failing_server() {
+    let refusing_server =
+        UpstreamServer::start(|query| new_response(query, ResponseCode::Refused)).await.address;
+    let working_server = UpstreamServer::start(address_response).await.address;
+    let probe = async |servers| crate::probe_upstream_servers(servers, &crate::DnsMetrics::default()).await;
+    let refusal = crate::FailedProbe { server: refusing_server, response_code: Some("REFUSED") };
+    let servers = [refusing_server, working_server];
+    assert_eq!(probe(&servers[..1]).await, Err(vec![refusal]));
+    assert_eq!(probe(&servers).await, Ok(()));
+    assert_eq!(probe(&[]).await, Err(Vec::new()));
 }
 
 #[tokio::test]

@@ -38,11 +38,11 @@ pub(crate) fn find_host_owners(objects: &RouteObjects) -> BTreeMap<String, Strin
     owners
 }
 
-/// Returns the served hosts that multicast DNS can announce.
+/// Returns the served hosts that end in `.local`.
 pub(crate) fn find_local_hosts(objects: &RouteObjects) -> BTreeSet<String> {
     let served = list_claims(objects).into_iter().filter(|claim| claim.is_served);
     let hosts = served.flat_map(|claim| claim.hosts).map(|host| host.to_lowercase());
-    hosts.filter(|host| matches!(host.rsplit_once('.'), Some((_, "local"))) && !host.contains('*')).collect()
+    hosts.filter(|host| matches!(host.rsplit_once('.'), Some((_, "local")))).collect()
 }
 
 fn list_claims(objects: &RouteObjects) -> Vec<HostClaim> {

@@ -229,11 +229,9 @@ pub fn pod_resolv_conf(
     let mut resolv_conf = match spec.dns_policy.as_deref() {
         Some("None") => ResolvConf::default(),
         Some("Default") => ResolvConf::parse(node_resolv_conf),
-        Some("ClusterFirstWithHostNet") => {
-            cluster_first_resolv_conf(namespace, dns, domain, node_resolv_conf)
-        }
+        Some("ClusterFirstWithHostNet") => cluster_first_resolv_conf(namespace, dns, domain),
         _ if host_network => ResolvConf::parse(node_resolv_conf),
-        _ => cluster_first_resolv_conf(namespace, dns, domain, node_resolv_conf),
+        _ => cluster_first_resolv_conf(namespace, dns, domain),
     };
     if let Some(config) = &spec.dns_config {
         resolv_conf.nameservers.extend(config.nameservers.iter().flatten().cloned());
@@ -250,21 +248,11 @@ pub fn pod_resolv_conf(
     resolv_conf.into_text()
 }
 
-fn cluster_first_resolv_conf(
-    namespace: &str,
-    dns: Ipv4Addr,
-    domain: &str,
-    node_resolv_conf: &str,
-) -> ResolvConf {
-    let mut searches = vec![format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.to_owned()];
-    for name in ResolvConf::parse(node_resolv_conf).search_domains {
-        if name != "." && !searches.contains(&name) {
-            searches.push(name);
-        }
-    }
+/// Unlike upstream, this leaves out the node's search domains. Cluster DNS applies them, but only to names without a dot.
+fn cluster_first_resolv_conf(namespace: &str, dns: Ipv4Addr, domain: &str) -> ResolvConf {
     ResolvConf {
         nameservers: vec![dns.to_string()],
-        search_domains: searches,
+        search_domains: vec![format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.to_owned()],
         options: vec!["ndots:5".to_owned()],
     }
 }
@@ -287,7 +275,7 @@ mod tests {
 
     #[test]
     fn resolv_conf_follows_dns_policy() {
-        let cluster = "search ns.svc.cluster.local svc.cluster.local cluster.local home.lan\n\
+        let cluster = "search ns.svc.cluster.local svc.cluster.local cluster.local\n\
                        nameserver 10.0.0.10\noptions ndots:5\n";
         let node = "search home.lan\nnameserver 192.168.1.1\noptions edns0\n";
         assert_resolv_conf(serde_json::json!({}), cluster);

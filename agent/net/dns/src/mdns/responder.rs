@@ -1,29 +1,35 @@
-//! Decides what a node sends for names such as `shopping.local`.
+//! Decides what a node sends for `bramble.local` and for the names of sites, such as `shopping.local`.
 //!
-//! A node asks for a name, probes it (RFC 6762, section 8.1), and then announces it. Unlike in that section, a name is never
-//! defended: a printer that was switched off would otherwise have to rename itself.
+//! A node asks for the name of a site, probes it (RFC 6762, section 8.1), and then announces it. Unlike in that section, a name is never
+//! defended: a printer that was switched off would otherwise have to rename itself. `bramble.local` is not probed, and stays
+//! if a second cluster has it too, because nodes find each other through that name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use tokio::time::Instant;
 
-use super::{
-    MDNS_GROUP, MDNS_TTL, MIN_MULTICAST_INTERVAL, address_record, build_announcement, build_response,
+use super::MDNS_GROUP;
+use super::records::{
+    CLUSTER_NAME, MDNS_TTL, address_records, build_announcement, build_goodbye, build_query, build_response,
 };
+use crate::custom_names::parse_name;
 
 const PROBE_COUNT: u8 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const ANNOUNCEMENT_COUNT: u8 = 2;
+/// The minimum time between two multicasts of a record (RFC 6762, section 6).
+const MIN_MULTICAST_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of responses per second that go to a single host instead of the multicast group.
+const MAX_UNICAST_RESPONSES_PER_SECOND: u32 = 20;
 
 /// What a node answers, and how it recognizes the answers of its own cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MdnsPlan {
+pub(crate) struct MdnsPlan {
     /// The address of all names.
     pub answer: Ipv4Addr,
     /// False if `answer` is a node that joined with `--no-vote`, whose registry has no certificate for the cluster's name.
@@ -50,21 +56,27 @@ impl MdnsPlan {
 
     /// Returns where a record leads, unless the record agrees with those of the agents.
     fn competing_address(&self, record: &Record, sender: IpAddr) -> Option<IpAddr> {
-        match record.data {
-            RData::A(A(address)) => {
+        match record.data.ip_addr().map(|address| address.to_canonical()) {
+            // The same record also arrives over IPv4, where the address of the sender shows whether it is a node.
+            Some(IpAddr::V4(_)) if sender.is_ipv6() => None,
+            Some(address @ IpAddr::V4(_)) => {
                 // Agents never set the cache-flush bit. A reflector between networks replaces the sender.
                 let is_from_agent = !record.mdns_cache_flush
-                    && [sender, address.into()].iter().any(|ip| self.cluster_addresses.contains(ip));
-                (address != self.answer && !is_from_agent).then_some(address.into())
+                    && [sender, address].iter().any(|ip| self.cluster_addresses.contains(ip));
+                (address != self.answer && !is_from_agent).then_some(address)
             }
-            RData::AAAA(_) | RData::CNAME(_) => Some(sender),
-            _ => None,
+            _ => matches!(record.data, RData::AAAA(_) | RData::CNAME(_)).then_some(sender),
         }
     }
 }
 
-/// The hosts of sites that lead to other machines, with an address of each machine.
-pub type TakenHosts = BTreeMap<String, IpAddr>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NameConflicts {
+    /// The hosts of sites that other responders have, with the address to which each host leads.
+    pub competitors: BTreeMap<String, IpAddr>,
+    /// False while the result for a host is unknown.
+    pub is_complete: bool,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClaimPhase {
@@ -92,26 +104,35 @@ impl NameClaim {
     }
 }
 
-pub(crate) struct SiteNameResponder {
+pub(crate) struct MdnsResponder {
     plan: MdnsPlan,
     claims: BTreeMap<Name, NameClaim>,
     /// The time after which a name that another responder has is tried again.
     retry_delay: Duration,
     outbox: Vec<(Message, SocketAddr)>,
+    current_second: Instant,
+    /// The number of unicast responses since `current_second`.
+    unicast_responses: u32,
 }
 
-impl SiteNameResponder {
+impl MdnsResponder {
     pub(crate) fn new(plan: MdnsPlan, retry_delay: Duration, now: Instant) -> Self {
-        let mut responder =
-            Self { plan: plan.clone(), claims: BTreeMap::new(), retry_delay, outbox: Vec::new() };
+        let mut responder = Self {
+            plan: plan.clone(),
+            claims: BTreeMap::new(),
+            retry_delay,
+            outbox: Vec::new(),
+            current_second: now,
+            unicast_responses: 0,
+        };
         responder.set_plan(plan, now);
         responder
     }
 
     pub(crate) fn set_plan(&mut self, plan: MdnsPlan, now: Instant) {
-        let hosts = plan.site_hosts.iter().flatten();
-        let names: BTreeSet<Name> =
-            hosts.filter_map(|host| Name::from_ascii(format!("{host}.")).ok()).collect();
+        let mut names: BTreeSet<Name> =
+            plan.site_hosts.iter().flatten().filter_map(|host| parse_name(host)).collect();
+        names.extend(plan.serves_cluster_name.then(|| CLUSTER_NAME.clone()));
         for (name, claim) in &mut self.claims {
             if claim.is_announced() && (plan.answer != self.plan.answer || !names.contains(name)) {
                 self.outbox.push((build_goodbye(name, self.plan.answer), MDNS_GROUP.into()));
@@ -120,12 +141,13 @@ impl SiteNameResponder {
         }
         self.claims.retain(|name, _| names.contains(name));
         for name in names {
-            self.claims.entry(name).or_insert(NameClaim {
-                phase: ClaimPhase::Asking,
-                next_message_at: Some(now),
-                last_multicast_at: now,
-                competitor: None,
-            });
+            // A starting node does not announce `bramble.local`, because it may not know the cluster address yet.
+            let (phase, next_message_at) = match name == *CLUSTER_NAME {
+                true => (ClaimPhase::Announced { sent: ANNOUNCEMENT_COUNT }, None),
+                false => (ClaimPhase::Asking, Some(now)),
+            };
+            let claim = NameClaim { phase, next_message_at, last_multicast_at: now, competitor: None };
+            self.claims.entry(name).or_insert(claim);
         }
         self.plan = plan;
     }
@@ -147,6 +169,9 @@ impl SiteNameResponder {
             self.give_way(message.answers.iter().chain(&message.additionals).collect(), sender, now);
         } else {
             self.give_way(message.authorities.iter().collect(), sender, now);
+            if now >= self.current_second + Duration::from_secs(1) {
+                (self.current_second, self.unicast_responses) = (now, 0);
+            }
             self.answer_query(message, sender, now + response_delay);
         }
     }
@@ -158,7 +183,7 @@ impl SiteNameResponder {
         }
         // The last record of a name decides, and an IPv4 address tells best where the name leads.
         records.sort_by_key(|record| record.record_type() == RecordType::A);
-        for record in records.into_iter().filter(|record| record.ttl > 0) {
+        for record in records.into_iter().filter(|record| record.ttl > 0 && record.name != *CLUSTER_NAME) {
             let Some(claim) = self.claims.get_mut(&record.name) else { continue };
             let Some(address) = self.plan.competing_address(record, sender.ip()) else { continue };
             if claim.is_announced() {
@@ -166,7 +191,10 @@ impl SiteNameResponder {
             }
             claim.phase = ClaimPhase::Asking;
             claim.next_message_at = Some(now + self.retry_delay);
-            claim.competitor = Some(address);
+            // A machine also sends over IPv6, from an address that tells the owner little.
+            if address.is_ipv4() || claim.competitor.is_none() {
+                claim.competitor = Some(address);
+            }
         }
     }
 
@@ -178,19 +206,17 @@ impl SiteNameResponder {
                 continue;
             };
             let is_probe = query.authorities.iter().any(|record| record.name == *name);
-            if is_probe
-                || !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY)
-                || !answered.insert(name)
-            {
+            if is_probe || !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
                 continue;
             }
-            match build_response(query, question, sender, self.plan.answer) {
-                None => {}
-                Some((_, destination)) if destination == MDNS_GROUP.into() => {
-                    let allowed_time = claim.last_multicast_at + MIN_MULTICAST_INTERVAL;
-                    claim.next_message_at.get_or_insert(response_time.max(allowed_time));
-                }
-                Some(unicast_response) => self.outbox.push(unicast_response),
+            let response = build_response(query, question, sender, self.plan.answer);
+            let Some((response, destination)) = response.filter(|_| answered.insert(name)) else { continue };
+            if destination == MDNS_GROUP.into() {
+                let allowed_time = claim.last_multicast_at + MIN_MULTICAST_INTERVAL;
+                claim.next_message_at.get_or_insert(response_time.max(allowed_time));
+            } else if self.unicast_responses < MAX_UNICAST_RESPONSES_PER_SECOND {
+                self.unicast_responses += 1;
+                self.outbox.push((response, destination));
             }
         }
     }
@@ -214,7 +240,7 @@ impl SiteNameResponder {
                 }
                 ClaimPhase::Probing { .. } => {
                     let mut probe = build_query(name, RecordType::ANY);
-                    probe.authorities.push(address_record(name, self.plan.answer, MDNS_TTL));
+                    probe.authorities.extend(address_records(name, self.plan.answer, MDNS_TTL));
                     (probe, Some(PROBE_INTERVAL))
                 }
                 ClaimPhase::Announced { sent } => {
@@ -233,38 +259,26 @@ impl SiteNameResponder {
         self.claims.values().filter_map(|claim| claim.next_message_at).min()
     }
 
-    /// Returns `None` while the result for a name is unknown. A name that another responder leads to the cluster, such as
-    /// an alias of Avahi, is not taken.
-    pub(crate) fn taken_hosts(&self) -> Option<TakenHosts> {
-        self.plan.site_hosts.as_ref()?;
-        let mut taken = TakenHosts::new();
+    pub(crate) fn conflicts(&self) -> NameConflicts {
+        let mut conflicts =
+            NameConflicts { competitors: BTreeMap::new(), is_complete: self.plan.site_hosts.is_some() };
         for (name, claim) in self.claims.iter().filter(|(_, claim)| !claim.is_announced()) {
-            let address = claim.competitor?;
-            if !self.plan.cluster_addresses.contains(&address) {
-                taken.insert(name.to_ascii().trim_end_matches('.').to_owned(), address);
-            }
+            conflicts.is_complete &= claim.competitor.is_some();
+            let host = name.to_ascii().trim_end_matches('.').to_owned();
+            conflicts.competitors.extend(claim.competitor.map(|address| (host, address)));
         }
-        Some(taken)
+        conflicts
     }
-}
-
-/// The query asks for a multicast response, because another program on the port could get a unicast one (RFC 6762, section 15.1).
-fn build_query(name: &Name, kind: RecordType) -> Message {
-    let mut message = Message::new(0, MessageType::Query, OpCode::Query);
-    message.add_query(Query::query(name.clone(), kind));
-    message
-}
-
-/// Removes the records from the caches of clients (RFC 6762, section 10.1).
-fn build_goodbye(name: &Name, address: Ipv4Addr) -> Message {
-    build_announcement(name, address, 0)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     const RETRY_DELAY: Duration = Duration::from_secs(60);
+    const LINK_LOCAL_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 9);
 
     fn address(number: u8) -> Ipv4Addr {
         Ipv4Addr::new(192, 0, 2, number)
@@ -292,7 +306,7 @@ mod tests {
     }
 
     struct SimulatedLan {
-        nodes: Vec<(u8, SiteNameResponder)>,
+        nodes: Vec<(u8, MdnsResponder)>,
         now: Instant,
     }
 
@@ -304,10 +318,10 @@ mod tests {
         }
 
         fn add_node(&mut self, node: u8) {
-            self.nodes.push((node, SiteNameResponder::new(plan_of(node), RETRY_DELAY, self.now)));
+            self.nodes.push((node, MdnsResponder::new(plan_of(node), RETRY_DELAY, self.now)));
         }
 
-        fn send(&mut self, sender: (Ipv4Addr, u16), message: &Message) {
+        fn send(&mut self, sender: impl Into<SocketAddr> + Copy, message: &Message) {
             let message = Message::from_vec(&message.to_vec().unwrap()).unwrap();
             for (_, node) in &mut self.nodes {
                 node.receive(&message, sender.into(), self.now, Duration::from_millis(50));
@@ -319,7 +333,10 @@ mod tests {
             let mut log = Vec::new();
             for time in (0..seconds * 1000).step_by(50) {
                 for index in 0..self.nodes.len() {
-                    for (message, _) in self.nodes[index].1.take_messages(self.now) {
+                    let messages = self.nodes[index].1.take_messages(self.now).into_iter();
+                    let is_about_site =
+                        |message: &Message| message.answers.iter().all(|record| record.name == site_name());
+                    for message in messages.map(|(message, _)| message).filter(is_about_site) {
                         log.push(match message.answers.first() {
                             Some(record) if record.ttl == 0 => format!("{time} goodbye {}", record.data),
                             Some(record) => format!("{time} {}", record.data),
@@ -327,6 +344,7 @@ mod tests {
                             None => format!("{time} probe"),
                         });
                         self.send((address(self.nodes[index].0), 5353), &message);
+                        self.send((LINK_LOCAL_ADDRESS, 5353), &message);
                     }
                 }
                 self.now += Duration::from_millis(50);
@@ -335,14 +353,16 @@ mod tests {
         }
 
         fn competitors(&self, index: usize) -> Vec<IpAddr> {
-            self.nodes[index].1.taken_hosts().unwrap().into_values().collect()
+            let conflicts = self.nodes[index].1.conflicts();
+            assert!(conflicts.is_complete);
+            conflicts.competitors.into_values().collect()
         }
     }
 
     #[test]
     fn name_is_probed_announced_moved_and_withdrawn() {
         let mut lan = SimulatedLan::with_node();
-        assert_eq!(lan.nodes[0].1.taken_hosts(), None);
+        assert!(!lan.nodes[0].1.conflicts().is_complete);
         assert_eq!(
             lan.run(600),
             "0 query, 1250 probe, 1500 probe, 1750 probe, 2000 192.0.2.1, 3000 192.0.2.1"
@@ -366,7 +386,7 @@ mod tests {
     #[test]
     fn later_machine_gets_the_name_until_it_leaves() {
         let mut probe = build_query(&site_name(), RecordType::ANY);
-        probe.authorities.push(address_record(&site_name(), address(99), MDNS_TTL));
+        probe.authorities.extend(address_records(&site_name(), address(99), MDNS_TTL));
         for message in [probe, unique_announcement(99)] {
             let mut lan = SimulatedLan::with_node();
             lan.run(5);
@@ -392,11 +412,56 @@ mod tests {
     }
 
     #[test]
-    fn alias_that_leads_to_the_cluster_keeps_its_name_without_a_problem() {
+    fn alias_that_leads_to_the_cluster_keeps_its_name() {
         let mut lan = SimulatedLan::with_node();
         lan.send((address(2), 5353), &unique_announcement(2));
         assert_eq!(lan.run(30), "");
-        assert!(lan.competitors(0).is_empty());
+        assert_eq!(lan.competitors(0), [address(2)]);
+    }
+
+    #[test]
+    fn machine_with_only_ipv6_gets_the_name_and_is_named_by_its_ipv4_address_if_it_has_one() {
+        let mut lan = SimulatedLan::with_node();
+        lan.run(5);
+        let mut message = unique_announcement(99);
+        message.answers =
+            vec![Record::from_rdata(site_name(), MDNS_TTL, RData::AAAA(LINK_LOCAL_ADDRESS.into()))];
+        lan.send((LINK_LOCAL_ADDRESS, 5353), &message);
+        assert_eq!(lan.run(5), "0 goodbye 192.0.2.1");
+        assert_eq!(lan.competitors(0), [LINK_LOCAL_ADDRESS]);
+        lan.send((address(99), 5353), &unique_announcement(99));
+        lan.send((LINK_LOCAL_ADDRESS, 5353), &message);
+        assert_eq!(lan.competitors(0), [address(99)]);
+    }
+
+    #[test]
+    fn node_that_learns_the_cluster_address_late_keeps_its_names() {
+        let mut lan = SimulatedLan::with_node();
+        lan.add_node(2);
+        lan.run(5);
+        lan.nodes[1].1.set_plan(MdnsPlan { answer: address(50), ..plan_of(2) }, lan.now);
+        assert_eq!(lan.run(5), "0 goodbye 192.0.2.2, 0 192.0.2.50, 1000 192.0.2.50");
+    }
+
+    #[test]
+    fn cluster_name_is_answered_at_once_by_voters_with_a_limited_rate() {
+        let now = Instant::now();
+        let count_responses = |responder: &mut MdnsResponder, now| {
+            let taken = build_announcement(&CLUSTER_NAME, address(99), MDNS_TTL);
+            responder.receive(&taken, (address(99), 5353).into(), now, Duration::ZERO);
+            for _ in 0..100 {
+                let query = build_query(&CLUSTER_NAME, RecordType::A);
+                responder.receive(&query, (address(99), 40_000).into(), now, Duration::ZERO);
+            }
+            responder.take_messages(now).len() as u32
+        };
+        let plan = MdnsPlan::without_sites(address(1));
+        let mut responder = MdnsResponder::new(plan.clone(), RETRY_DELAY, now);
+        for now in [now, now + Duration::from_secs(1)] {
+            assert_eq!(count_responses(&mut responder, now), MAX_UNICAST_RESPONSES_PER_SECOND);
+        }
+        let plan = MdnsPlan { serves_cluster_name: false, ..plan };
+        assert_eq!(count_responses(&mut MdnsResponder::new(plan, RETRY_DELAY, now), now), 0);
     }
 
     #[test]
