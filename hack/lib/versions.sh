@@ -27,22 +27,26 @@ package_suffix() {
   echo "deb$day.${hash:0:6}"
 }
 
+# Prints `gCOMMIT`, or `release` for the tag of the workspace's version, and `-dirty` after changes. Fails unless Git can read the clone.
+source_revision() {
+  local revision changes
+  revision=g$(git -C "$REPO" rev-parse --short=10 HEAD) || return
+  # New files count as changes, too, because recipes can include whole directories.
+  changes=$(git -C "$REPO" status --porcelain -- "${IMAGE_SOURCES[@]}") || return
+  ! git -C "$REPO" describe --tags --exact-match --match "v$(workspace_version)" >/dev/null || revision=release
+  echo "$revision${changes:+-dirty}"
+} 2>/dev/null
+
 # version_of_checkout LAYER-DIRECTORY: prints the version of an image that has the locks of this directory. Only the unchanged
-# sources of a tag get the version of the release.
+# sources of a tag get the version of the release. For a copy of the sources, SOURCE_REVISION replaces source_revision.
 version_of_checkout() {
-  local version commit="" changes="" suffix
+  local version suffix revision=${SOURCE_REVISION:-$(source_revision || true)}
   version=$(workspace_version)
-  suffix=$(package_suffix "$1") || exit
-  if commit=$(git -C "$REPO" rev-parse --short=10 HEAD 2>/dev/null); then
-    # New files count as changes, too, because recipes can include whole directories.
-    changes=$(git -C "$REPO" status --porcelain -- "${IMAGE_SOURCES[@]}")
-    if ! git -C "$REPO" describe --tags --exact-match --match "v$version" >/dev/null 2>&1; then
-      version+="-g$commit"
-    elif [ -z "$changes" ] && [ "$1" = "$REPO/image-builder" ]; then
-      suffix=""
-    fi
-  fi
-  echo "$version${suffix:+-$suffix}${changes:+-dirty}"
+  suffix=-$(package_suffix "$1") || exit
+  [[ $revision != g* ]] || version+=-${revision%-dirty}
+  [[ $revision != *-dirty ]] || suffix+=-dirty
+  [[ $revision != release || $1 != "$REPO/image-builder" ]] || suffix=""
+  echo "$version$suffix"
 }
 
 # check_lock_age LOCK: the age is that of Debian's security archive, which gets a new date several times a week.
