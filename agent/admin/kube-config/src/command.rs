@@ -351,8 +351,11 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
     let confirmation = Confirmation::detect(cli.yes);
     match &cli.command {
         KubeConfigCommand::Install { undo: true, .. } => install::undo_install()?,
-        KubeConfigCommand::Install { configure: true, .. } => install::configure_system().await,
-        KubeConfigCommand::Install { .. } => install::run().await?,
+        KubeConfigCommand::Install { configure: true, .. } => {
+            // A question would stop the installation of the package.
+            install::configure_system(Confirmation::NoTerminal).await
+        }
+        KubeConfigCommand::Install { .. } => install::run(confirmation).await?,
         KubeConfigCommand::Uninstall { purge } => uninstall::run(*purge, socket, confirmation).await?,
         KubeConfigCommand::EnableMaster {
             address,

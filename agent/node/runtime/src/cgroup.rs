@@ -8,7 +8,7 @@ pub(crate) mod freezer;
 pub(crate) mod node_resources;
 pub(crate) mod service_connections;
 pub(crate) mod stats;
-mod zram;
+pub(crate) mod zram;
 
 use std::collections::BTreeSet;
 use std::fs;

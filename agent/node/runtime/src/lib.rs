@@ -48,6 +48,7 @@ pub use cgroup::node_resources::{AvailableToPods, HugePages, NodeResources, Reso
 pub use cgroup::run_preflight_checks;
 pub use cgroup::service_connections::unified_cgroup_dir;
 pub use cgroup::stats::find_block_device;
+pub use cgroup::zram::CompressionObstacle;
 pub use cgroup_stats::{CgroupStats, CpuThrottling, DiskIo, PressureStall, StallTime, StatsDetail};
 pub use config::{ANY_REGISTRY, RegistryConfig, RegistryConfigs, RuntimeConfig};
 pub use container::log::{LOG_FILE_MODE, rotated_logs};

@@ -10,8 +10,9 @@ use anyhow::{Context, Result, bail};
 use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{remove_file, replace_file};
 use crate::host::programs::run_program;
-use crate::host::systemd_service;
 use crate::host::wifi::WifiInterface;
+use crate::host::{swap, systemd_service};
+use crate::output::confirmation::{Confirmation, confirm_destruction};
 
 /// The kernel's command line on Raspberry Pi OS, in current and in older versions.
 const CMDLINE_FILES: [&str; 2] = ["boot/firmware/cmdline.txt", "boot/cmdline.txt"];
@@ -26,7 +27,7 @@ const CMDLINE_FILE_MODE: u32 = 0o644;
 const ADDED_OPTIONS_FILE: &str = "var/lib/bramble/cmdline-added";
 
 /// Prepares this system and starts the agent as a service.
-pub(crate) async fn run() -> Result<()> {
+pub(crate) async fn run(confirmation: Confirmation) -> Result<()> {
     let root = Path::new("/");
     if !systemd_service::has_systemd() {
         bail!(
@@ -46,7 +47,7 @@ pub(crate) async fn run() -> Result<()> {
     }
     systemd_service::run_systemctl(&["enable", "--now", "bramble.service"])
         .context("the agent does not start; see journalctl -u bramble")?;
-    configure_system().await;
+    configure_system(confirmation).await;
     println!("The agent runs, and starts at every boot.");
     if let Some(cmdline) = changed_cmdline {
         println!("Enabled the memory controller in {}: reboot before you continue.", cmdline.display());
@@ -56,7 +57,7 @@ pub(crate) async fn run() -> Result<()> {
 }
 
 /// Applies the settings that make a node more reliable. A node also works without them, so failures are warnings.
-pub(crate) async fn configure_system() {
+pub(crate) async fn configure_system(confirmation: Confirmation) {
     let root = Path::new("/");
     // NetworkManager reads Bramble's drop-in. Reloading only the configuration keeps all connections up.
     if run_program("systemctl --quiet is-active NetworkManager.service").await.is_ok()
@@ -73,6 +74,23 @@ pub(crate) async fn configure_system() {
         }
     }
     try_to_enable_pressure_information(root);
+    if let Err(error) = offer_memory_compression(root, confirmation) {
+        eprintln!("warning: memory compression stays off: {error:#}");
+    }
+}
+
+fn offer_memory_compression(root: &Path, confirmation: Confirmation) -> Result<()> {
+    let Some(advice) = swap::advise_on_compression(root) else { return Ok(()) };
+    if !advice.can_switch || confirmation == Confirmation::NoTerminal {
+        println!("note: {}: {}", advice.message, advice.remedy);
+        return Ok(());
+    }
+    let offer = "More pods fit on this node if it swaps only to compressed memory (zram), and never to its card or disk. \
+                 This replaces the settings for swap until Bramble is removed.";
+    confirm_destruction(confirmation, offer)?;
+    swap::switch_to_zram(root)?;
+    println!("Enabled memory compression, from the next boot on.");
+    Ok(())
 }
 
 fn try_to_enable_pressure_information(root: &Path) {
@@ -145,12 +163,12 @@ pub(crate) fn memory_controller_remedy(root: &Path) -> String {
     }
 }
 
-/// Reverts the changes of the kernel's command line.
+/// Reverts the changes of the kernel's command line and of the swap.
 pub(crate) fn undo_install() -> Result<()> {
     if let Some(path) = remove_added_options(Path::new("/"))? {
         println!("Removed Bramble's kernel options from {}.", path.display());
     }
-    Ok(())
+    swap::restore_swap(Path::new("/"))
 }
 
 /// Enables the kernel's memory controller. Returns the changed file if a reboot is necessary.
@@ -354,6 +372,17 @@ mod tests {
         assert!(memory_controller_remedy(root.path()).starts_with("reboot"));
         fs::write(root.path().join("proc/cmdline"), "cgroup_enable=memory cgroup_memory=1").unwrap();
         assert!(memory_controller_remedy(root.path()).contains("CONFIG_MEMCG"));
+    }
+
+    #[test]
+    fn swap_is_only_changed_with_consent() {
+        let root = create_system("cpu pids\n", "", None);
+        replace_file(&root.path().join("usr/lib/systemd/system-generators/zram-generator"), b"", 0o755)
+            .unwrap();
+        for (confirmation, is_changed) in [(Confirmation::NoTerminal, false), (Confirmation::Given, true)] {
+            offer_memory_compression(root.path(), confirmation).unwrap();
+            assert_eq!(root.path().join("etc").exists(), is_changed);
+        }
     }
 
     #[test]

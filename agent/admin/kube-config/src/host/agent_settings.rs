@@ -30,6 +30,7 @@ pub(crate) struct AgentSettings {
     pub(crate) cluster_cidr: DualStackCidr,
     pub(crate) service_cidr: DualStackCidr,
     pub(crate) update_index: Option<String>,
+    pub(crate) pod_swap: Option<bool>,
 }
 
 impl Default for AgentSettings {
@@ -44,6 +45,7 @@ impl Default for AgentSettings {
             cluster_cidr: cluster.cluster_cidr.into(),
             service_cidr: cluster.service_cidr.into(),
             update_index: None,
+            pod_swap: None,
         }
     }
 }

@@ -6,5 +6,6 @@ pub(crate) mod files;
 pub(crate) mod loaded_images;
 pub(crate) mod programs;
 pub(crate) mod redaction;
+pub(crate) mod swap;
 pub(crate) mod systemd_service;
 pub(crate) mod wifi;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::background::BACKGROUND_CGROUP;
 use super::stats::parse_pressure;
-use super::zram::ZramSwap;
+use super::zram::{CompressionObstacle, ZramSwap};
 use super::{CGROUP_MOUNT_POINT, PARENT_LIMITS_LOCK, parse_value_of_key, read_number, read_value_of_key};
 
 /// The gain is measured after each step, so that little time is spent on incompressible data.
@@ -127,10 +127,15 @@ pub struct MemoryCompressor {
 impl MemoryCompressor {
     /// `pods_cgroup` is below `cgroup_root`. It contains the Guaranteed pods, and a cgroup for each other class of pods.
     pub fn detect(cgroup_root: &str, pods_cgroup: &str) -> Option<Self> {
-        Self::detect_below(Path::new("/"), cgroup_root, pods_cgroup)
+        Self::detect_below(Path::new("/"), cgroup_root, pods_cgroup).ok()
     }
 
-    fn detect_below(root: &Path, cgroup_root: &str, pods_cgroup: &str) -> Option<Self> {
+    /// `root` contains `proc` and `sys`. An obstacle in the swap is reported before the other obstacles.
+    pub fn find_obstacle(root: &Path) -> Option<CompressionObstacle> {
+        Self::detect_below(root, "", "").err()
+    }
+
+    fn detect_below(root: &Path, cgroup_root: &str, pods_cgroup: &str) -> Result<Self, CompressionObstacle> {
         let join = |dir: &Path, path: &str| dir.join(path.trim_start_matches('/'));
         let zram = ZramSwap::detect(root)?;
         let mount_point = join(root, CGROUP_MOUNT_POINT);
@@ -141,7 +146,12 @@ impl MemoryCompressor {
         });
         let is_supported = mount_point.join("memory.reclaim").exists()
             && read_pressure(&mount_point, "memory.pressure").is_some();
-        (is_supported && !is_limited).then(|| Self {
+        if !is_supported {
+            return Err(CompressionObstacle::Kernel);
+        } else if is_limited {
+            return Err(CompressionObstacle::LimitedCgroup);
+        }
+        Ok(Self {
             root: root.to_owned(),
             zram,
             pods_dir: join(&node_dir, pods_cgroup),
@@ -180,7 +190,7 @@ impl MemoryCompressor {
     fn write_limits_of_pods(&self, memory_bytes: Option<u64>) -> io::Result<()> {
         let _lock = PARENT_LIMITS_LOCK.lock();
         let swapped_bytes = read_number(&self.pods_dir.join("memory.swap.current"));
-        let Some(swapped_bytes) = ZramSwap::detect(&self.root).and(swapped_bytes) else { return Ok(()) };
+        let Some(swapped_bytes) = ZramSwap::detect(&self.root).ok().and(swapped_bytes) else { return Ok(()) };
         fs::write(self.pods_dir.join("memory.swap.max"), (swapped_bytes + SWAP_ALLOWANCE_BYTES).to_string())?;
         memory_bytes.map_or(Ok(()), |bytes| fs::write(self.pods_dir.join("memory.max"), bytes.to_string()))
     }
@@ -367,7 +377,7 @@ mod tests {
         }
 
         fn detect(&self) -> Option<MemoryCompressor> {
-            MemoryCompressor::detect_below(self.0.path(), "/bramble", "/kubepods")
+            MemoryCompressor::detect_below(self.0.path(), "/bramble", "/kubepods").ok()
         }
     }
 

@@ -3,6 +3,21 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// Why a machine cannot compress the memory of pods.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CompressionObstacle {
+    #[error("the machine has no swap in zram")]
+    NoSwap,
+    #[error("the machine swaps to {0}")]
+    DiskSwap(String),
+    #[error("zram writes pages to a backing device")]
+    BackingDevice,
+    #[error("the kernel lacks memory.reclaim of cgroup v2, pressure information or the statistics of zram")]
+    Kernel,
+    #[error("the node runs in a cgroup with a memory limit")]
+    LimitedCgroup,
+}
+
 /// The content of all zram devices that are used for swap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ZramUsage {
@@ -29,24 +44,31 @@ pub(super) struct ZramSwap {
 }
 
 impl ZramSwap {
-    /// Returns `None` if the machine has no swap, or if a swapped page could reach a disk. `root` contains `proc` and `sys`.
-    pub(super) fn detect(root: &Path) -> Option<Self> {
+    /// Fails if the machine has no swap, or if a swapped page could reach a disk. `root` contains `proc` and `sys`.
+    pub(super) fn detect(root: &Path) -> Result<Self, CompressionObstacle> {
         let mut swap = Self { sysfs_dirs: Vec::new(), size_bytes: 0, free_bytes: 0 };
-        for line in fs::read_to_string(root.join("proc/swaps")).ok()?.lines().skip(1) {
+        for line in fs::read_to_string(root.join("proc/swaps")).unwrap_or_default().lines().skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let [path, "partition", size_kib, used_kib, ..] = fields[..] else { return None };
-            let dir = root.join(format!("sys/block/zram{}", path.strip_prefix("/dev/zram")?));
+            let [path, _, size_kib, used_kib, ..] = fields[..] else {
+                return Err(CompressionObstacle::Kernel);
+            };
+            let number =
+                path.strip_prefix("/dev/zram").ok_or_else(|| CompressionObstacle::DiskSwap(path.into()))?;
+            let dir = root.join(format!("sys/block/zram{number}"));
             // A kernel that cannot write zram's pages to a disk lacks this file.
-            let backing_device = sys::ignore_missing(fs::read_to_string(dir.join("backing_dev"))).ok()?;
-            if backing_device.is_some_and(|device| device.trim() != "none") {
-                return None;
+            let backing_device = sys::ignore_missing(fs::read_to_string(dir.join("backing_dev")));
+            if !backing_device.is_ok_and(|device| device.is_none_or(|device| device.trim() == "none")) {
+                return Err(CompressionObstacle::BackingDevice);
             }
-            let size_kib: u64 = size_kib.parse().ok()?;
+            let [size_kib, used_kib] = [size_kib, used_kib].map(|kib| kib.parse::<u64>().unwrap_or_default());
             swap.size_bytes += size_kib << 10;
-            swap.free_bytes += size_kib.saturating_sub(used_kib.parse().ok()?) << 10;
+            swap.free_bytes += size_kib.saturating_sub(used_kib) << 10;
             swap.sysfs_dirs.push(dir);
         }
-        (!swap.sysfs_dirs.is_empty() && swap.read_usage().is_some()).then_some(swap)
+        if swap.sysfs_dirs.is_empty() {
+            return Err(CompressionObstacle::NoSwap);
+        }
+        swap.read_usage().map(|_| swap).ok_or(CompressionObstacle::Kernel)
     }
 
     pub(super) fn read_usage(&self) -> Option<ZramUsage> {

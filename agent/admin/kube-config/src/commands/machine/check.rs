@@ -33,6 +33,7 @@ use serde::Serialize;
 
 use crate::agent_request::{AgentCommandError, request_agent_info};
 use crate::host::agent_settings::{AgentSettings, AgentSettingsError};
+use crate::host::swap::advise_on_compression;
 use crate::host::systemd_service::is_service_installed;
 use crate::output::json::print_json;
 pub use manifests::ManifestChecker;
@@ -189,6 +190,10 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
         power::check_power(&sensors, kernel_log.as_deref().unwrap_or_default()),
         clock::check_clock(sensors.is_clock_synchronized),
     ];
+    checks.extend(
+        advise_on_compression(root)
+            .map(|advice| CheckResult::warning("compression", advice.message, advice.remedy)),
+    );
     if let Some(error) = settings_error {
         let remedy = "correct it, then restart the agent with `systemctl restart bramble`";
         checks.push(CheckResult::problem("settings", error, remedy));
