@@ -24,12 +24,7 @@ pub(crate) async fn check_objects(
     let mut add = |status, object: &ObjectReference, message: FindingMessage, remedy: &str| {
         // Later objects replace earlier ones with the same name.
         let Some(input) = objects.iter().rfind(|input| refers_to(object, input)) else { return };
-        if status == FindingStatus::Problem {
-            findings.add(status, input, message, remedy);
-        } else {
-            // One missing Secret or StorageClass can concern most objects of a repository.
-            findings.add_once(status, input, message, remedy);
-        }
+        findings.add(status, input, message, remedy);
     };
     let has_default_certificate = objects.iter().any(|input| names_default_certificate(input));
     for RouteFinding { object, kind, message } in
@@ -40,9 +35,10 @@ pub(crate) async fn check_objects(
             // A default certificate that is missing or invalid has one finding, instead of one for each host.
             RouteFindingKind::SelfSigned if has_default_certificate => {}
             RouteFindingKind::NotServed => add(FindingStatus::Problem, &object, message, ""),
-            RouteFindingKind::Difference | RouteFindingKind::SelfSigned | RouteFindingKind::OtherClass(_) => {
-                add(FindingStatus::Warning, &object, message, "")
-            }
+            RouteFindingKind::Difference
+            | RouteFindingKind::LeftToController
+            | RouteFindingKind::SelfSigned
+            | RouteFindingKind::OtherClass(_) => add(FindingStatus::Warning, &object, message, ""),
             RouteFindingKind::MissingCertificate => add(FindingStatus::Unknown, &object, message, ""),
             RouteFindingKind::MissingObject | RouteFindingKind::NoServedGateway => {
                 add(FindingStatus::Unknown, &object, message, MISSING_OBJECT_REMEDY)

@@ -78,41 +78,12 @@ impl FindingList {
             remedy: Some(remedy.to_owned()).filter(|remedy| !remedy.is_empty()),
             further_objects: Vec::new(),
         };
-        // Each path of an Ingress repeats the problem of its Service.
-        if !self.iter_mut().any(|known| *known == finding) {
-            self.0.push((code, finding));
-        }
+        self.0.push((code, finding));
     }
 
-    /// Adds a finding that can concern many objects. The first one lists the others.
-    pub(crate) fn add_once(
-        &mut self,
-        status: FindingStatus,
-        input: &InputObject,
-        message: impl Into<FindingMessage>,
-        remedy: &str,
-    ) {
-        let (object, message) = (input.object.id.to_string(), message.into());
-        let known =
-            self.iter_mut().find(|finding| finding.status == status && finding.message == message.text);
-        match known {
-            Some(finding)
-                if finding.object.iter().chain(&finding.further_objects).any(|known| *known == object) => {}
-            Some(finding) => finding.further_objects.push(object),
-            None => self.add(status, input, message, remedy),
-        }
-    }
-
-    /// Adds a finding that can concern many files. The first one lists the others.
-    pub(crate) fn add_file_once(&mut self, status: FindingStatus, file: &str, message: &str, remedy: &str) {
-        let known = self.iter_mut().find(|finding| finding.message == message);
-        match known {
-            Some(finding) => finding.further_objects.push(file.to_owned()),
-            None => self.0.push((
-                FindingCode::Other,
-                ManifestFinding::for_file(status, file, message.to_owned(), remedy),
-            )),
-        }
+    pub(crate) fn add_for_file(&mut self, status: FindingStatus, file: &str, message: &str, remedy: &str) {
+        self.0
+            .push((FindingCode::Other, ManifestFinding::for_file(status, file, message.to_owned(), remedy)));
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ManifestFinding> {
@@ -131,15 +102,30 @@ impl FindingList {
 
     pub(crate) fn add_invalid_document(&mut self, file: &str, error: &InvalidDocument) {
         let remedy = "correct the document, or remove it if it is not a Kubernetes object";
-        self.0.push((
-            FindingCode::Other,
-            ManifestFinding::for_file(FindingStatus::Problem, file, error.to_string(), remedy),
-        ));
+        self.add_for_file(FindingStatus::Problem, file, &error.to_string(), remedy);
     }
 
-    /// Problems come last, where a terminal shows them.
-    pub(crate) fn into_sorted(self) -> Vec<ManifestFinding> {
-        let mut findings = Vec::from_iter(self.0.into_iter().map(|(_, finding)| finding));
+    /// The first of several equal findings lists the objects or files of the others. Problems come last, where a terminal
+    /// shows them.
+    pub(crate) fn into_groups(self) -> Vec<ManifestFinding> {
+        let mut findings: Vec<ManifestFinding> = Vec::new();
+        for (_, finding) in self.0 {
+            let subject = finding.object.as_ref().unwrap_or(&finding.file);
+            let is_equal = |first: &&mut ManifestFinding| {
+                (first.status, &first.message, &first.remedy)
+                    == (finding.status, &finding.message, &finding.remedy)
+            };
+            let Some(first) = findings.iter_mut().find(is_equal) else {
+                findings.push(finding);
+                continue;
+            };
+            // Each path of an Ingress repeats the problem of its Service.
+            if first.object.as_ref().unwrap_or(&first.file) != subject
+                && !first.further_objects.contains(subject)
+            {
+                first.further_objects.push(subject.clone());
+            }
+        }
         findings.sort_by(|a, b| (a.status, &a.file, &a.object).cmp(&(b.status, &b.file, &b.object)));
         findings
     }

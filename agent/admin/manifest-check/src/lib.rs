@@ -78,16 +78,12 @@ pub async fn check_manifests(
         ObjectOrigin::K3sComponent(component) => {
             let message =
                 format!("belongs to {component}, a component of k3s whose work Bramble does itself");
-            findings.add_once(
-                FindingStatus::Warning,
-                input,
-                message,
-                "leave out the objects of this component",
-            );
+            findings.add(FindingStatus::Warning, input, message, "leave out the objects of this component");
             false
         }
     });
     let checked_objects = objects.len();
+    input::manifest_files::report_repeated_definitions(&objects, &mut findings);
     let recommended_objects = report_expectations(&objects, &settings, &mut findings);
     objects.retain(|input| !k3s::metallb::is_pool_setting(input));
     let (hidden_objects, mut objects): (Vec<_>, Vec<_>) =
@@ -104,7 +100,7 @@ pub async fn check_manifests(
     variables.restore_in_findings(&mut findings);
     kustomizations.qualify_findings_about_bases(&mut findings);
     let skipped_objects = object_count - checked_objects;
-    Ok(ManifestReport { checked_objects, skipped_objects, findings: findings.into_sorted() })
+    Ok(ManifestReport { checked_objects, skipped_objects, findings: findings.into_groups() })
 }
 
 /// Applies the rules that need no cluster. Returns the objects that replace the settings of Traefik and MetalLB.

@@ -46,7 +46,7 @@ pub(crate) fn report_unserved_kind(
             "install its CustomResourceDefinition first. Add that to the manifests to check these objects";
         (FindingStatus::Unknown, remedy.to_owned())
     };
-    findings.add_once(status, input, message, &remedy);
+    findings.add(status, input, message, &remedy);
 }
 
 /// Reports an object whose definition is in the manifests, if it belongs to a program that Bramble replaces.
@@ -55,6 +55,6 @@ pub(crate) fn report_kind_without_controller(input: &InputObject, findings: &mut
     if let Some(remedy) = find_replacement(id) {
         let message =
             format!("the kind {} of {} is stored, but Bramble does not act on it", id.kind, id.group());
-        findings.add_once(FindingStatus::Warning, input, message, remedy);
+        findings.add(FindingStatus::Warning, input, message, remedy);
     }
 }

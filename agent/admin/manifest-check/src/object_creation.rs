@@ -16,6 +16,16 @@ use crate::missing_kinds::{report_kind_without_controller, report_unserved_kind}
 use crate::trial_cluster::{TrialCluster, TrialResponse};
 use crate::{ManifestCheckError, TargetClusterSettings};
 
+/// The beginnings of warnings of the API that leave open what Bramble does, and their remedies.
+const WARNING_REMEDIES: [(&str, &str); 3] = [
+    ("spec.externalIPs is deprecated", "nothing has to change, because Bramble implements externalIPs"),
+    (
+        "annotation \"kubernetes.io/ingress.class\"",
+        "nothing has to change, because Bramble reads the annotation",
+    ),
+    ("spec.persistentVolumeReclaimPolicy: Delete", "set the policy Retain, and delete unused data yourself"),
+];
+
 /// The API group and the name of a kind.
 type GroupAndKind = (String, String);
 
@@ -32,6 +42,8 @@ pub(crate) struct ObjectCreator<'a> {
     /// The kinds that the manifests define.
     own_kinds: BTreeSet<GroupAndKind>,
     namespaces: BTreeSet<String>,
+    /// The paths of the objects that the manifests have created.
+    created_paths: BTreeSet<String>,
 }
 
 impl<'a> ObjectCreator<'a> {
@@ -54,6 +66,7 @@ impl<'a> ObjectCreator<'a> {
             custom_versions: BTreeMap::new(),
             own_kinds: BTreeSet::new(),
             namespaces: BTreeSet::new(),
+            created_paths: BTreeSet::new(),
         }
     }
 
@@ -81,7 +94,7 @@ impl<'a> ObjectCreator<'a> {
             return Ok(());
         };
         let remedy = format!("run `kube-config enable-addon {}` first, unless it is enabled", addon.name);
-        self.findings.add_once(
+        self.findings.add(
             FindingStatus::Warning,
             input,
             FindingMessage {
@@ -159,7 +172,7 @@ impl<'a> ObjectCreator<'a> {
             let message = "has an owner with the UID of another cluster, so the garbage collector deletes it"
                 .to_owned();
             let remedy = "remove metadata.ownerReferences, or leave the object out if its owner creates it";
-            self.findings.add_once(FindingStatus::Warning, input, message, remedy);
+            self.findings.add(FindingStatus::Warning, input, message, remedy);
         }
         if is_definition {
             content["spec"]["conversion"] = json!({"strategy": "None"});
@@ -217,7 +230,9 @@ impl<'a> ObjectCreator<'a> {
                 for warning in
                     response.warnings.into_iter().filter(|text| !text.starts_with("IngressClass \""))
                 {
-                    self.findings.add(FindingStatus::Warning, input, warning, "");
+                    let known = WARNING_REMEDIES.iter().find(|(start, _)| warning.starts_with(start));
+                    let remedy = known.map_or("", |(_, remedy)| remedy);
+                    self.findings.add(FindingStatus::Warning, input, warning, remedy);
                 }
                 return Ok(true);
             }
@@ -259,17 +274,27 @@ impl<'a> ObjectCreator<'a> {
 
     /// Objects such as the namespace `default` exist already, and `kubectl apply` patches them.
     async fn create_or_patch(
-        &self,
+        &mut self,
         collection: &str,
         name: &str,
         query: &str,
         content: &Value,
     ) -> Result<TrialResponse, ApiError> {
         let response = self.cluster.send(Method::POST, &format!("{collection}?{query}"), content).await?;
-        if response.body["reason"] != "AlreadyExists" {
+        let (path, exists) = (format!("{collection}/{name}"), response.body["reason"] == "AlreadyExists");
+        let is_repeated = self.created_paths.contains(&path);
+        if response.code.is_success() && !query.contains("dryRun") {
+            self.created_paths.insert(path.clone());
+        }
+        // The first definition of a Service has taken its node ports and its cluster IP.
+        let has_own_ports = is_repeated && collection.ends_with("/services");
+        if !exists && !has_own_ports {
             return Ok(response);
         }
-        match self.cluster.send(Method::PATCH, &format!("{collection}/{name}?{query}"), content).await {
+        match self.cluster.send(Method::PATCH, &format!("{path}?{query}"), content).await {
+            // The API validates an object before it finds that the name is taken. So a second definition is valid,
+            // although it cannot replace the first definition, for example of a Job.
+            Ok(patched) if is_repeated && exists => Ok(TrialResponse { code: StatusCode::OK, ..patched }),
             // The names of roles can contain characters that a URL cannot.
             Err(ApiError::BuildRequest(_)) => Ok(response),
             result => result,

@@ -217,3 +217,79 @@ async fn unquoted_word_in_a_string_field_is_a_warning() {
 ";
     assert_expected_findings(text).await;
 }
+
+#[tokio::test]
+async fn objects_that_are_defined_twice_are_valid_and_name_both_files() {
+    let objects = |version: u8| {
+        format!(
+            "---
+{{apiVersion: v1, kind: Namespace, metadata: {{name: shop}}}}
+---
+{{apiVersion: batch/v1, kind: Job, metadata: {{name: setup}},
+  spec: {{template: {{spec: {{restartPolicy: Never, containers: [{{name: a, image: 'setup:{version}'}}]}}}}}}}}
+---
+{{apiVersion: v1, kind: Service, metadata: {{name: web}},
+  spec: {{type: NodePort, clusterIP: 10.0.0.20, ports: [{{port: 8{version}, nodePort: 30080}}]}}}}
+"
+        )
+    };
+    let expected =
+        "# expect Warning Job setup: defined twice with different content, in a.yaml and in b.yaml";
+    let report =
+        assert_expected_findings(&format!("{}{expected}\n# file b.yaml\n{}", objects(1), objects(2))).await;
+    assert_eq!(report.findings[0].further_objects, ["Service web"]);
+
+    let mistakes = "# expect Problem Job setup: restartPolicy\n# expect Problem Service web: nodePort";
+    let invalid = objects(2).replace("Never", "Always").replace("30080", "99999");
+    assert_expected_findings(&format!("{}{expected}\n{mistakes}\n# file b.yaml\n{invalid}", objects(1)))
+        .await;
+}
+
+#[tokio::test]
+async fn equal_warnings_of_the_api_are_one_finding_with_a_remedy() {
+    let objects = ["a", "b", "c"].map(|name| {
+        format!(
+            "---
+{{apiVersion: v1, kind: Service, metadata: {{name: {name}}}, spec: {{externalIPs: [192.0.2.1], ports: [{{port: 81}}]}}}}
+---
+{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: {name}}}, spec: {{capacity: {{storage: 1Gi}},
+  accessModes: [ReadWriteOnce], persistentVolumeReclaimPolicy: Delete, nfs: {{server: nas, path: /{name}}}}}}}
+---
+{{apiVersion: networking.k8s.io/v1, kind: Ingress, spec: {{rules: [{{host: {name}.example}}]}},
+  metadata: {{name: {name}, annotations: {{kubernetes.io/ingress.class: bramble}}}}}}
+"
+        )
+    });
+    let expected = "# expect Warning Service a: Bramble implements externalIPs
+# expect Warning PersistentVolume a: set the policy Retain
+# expect Warning Ingress a: Bramble reads the annotation";
+    let report = assert_expected_findings(&(objects.concat() + expected)).await;
+    assert!(report.findings.iter().all(|finding| finding.further_objects.len() == 2), "{report:?}");
+}
+
+#[tokio::test]
+async fn class_is_only_doubted_if_the_manifests_do_not_install_its_controller() {
+    let routes = "---
+{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: traefik}, spec: {controller: traefik.io/ingress-controller}}
+---
+{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: nginx}, spec: {controller: k8s.io/ingress-nginx}}
+---
+{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: a}, spec: {ingressClassName: nginx, rules: [{host: a.example}]}}
+---
+# expect Warning IngressRoute b: needs the add-on traefik
+{apiVersion: traefik.io/v1alpha1, kind: IngressRoute, metadata: {name: b}, spec: {routes: [{match: 'Host(`b.example`)'}]}}
+";
+    let controller = |name: &str, image: &str| {
+        format!(
+            "---\n# expect Warning Pod {name}: installs\n\
+             {{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{containers: [{{name: a, image: '{image}'}}]}}}}\n"
+        )
+    };
+    for others in [
+        controller("edge", "traefik:v3") + "# expect Warning Ingress a: kubectl delete ingressclass nginx",
+        controller("edge", "registry.k8s.io/ingress-nginx/controller:v1")
+            + "# expect Warning IngressRoute b: kubectl delete ingressclass traefik",
+    ] {
+        assert_expected_findings(&format!("{routes}{others}")).await;
+    }
+}

@@ -23,7 +23,7 @@ use crate::translate::gateway::listeners::ConditionReason;
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::translate::gateway::types::{gateway_api, gateway_reference};
-use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
+use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, OTHER_CONTROLLER_REASON, ingress_owner};
 use crate::translate::routing_builder::{
     CERTIFICATE_COMMANDS, RoutingBuilder, RoutingProblem, SELF_SIGNED_REASON, SecretSource, SecretState,
 };
@@ -45,8 +45,10 @@ pub struct RouteFinding {
 pub enum RouteFindingKind {
     /// The object or a part of it is not served.
     NotServed,
-    /// A setting has no effect, or the object is left to another controller.
+    /// A setting has no effect.
     Difference,
+    /// An IngressClass leaves the object to Traefik or ingress-nginx, which may not be installed.
+    LeftToController,
     /// A host gets the self-signed certificate.
     SelfSigned,
     /// The object has this class, which Bramble does not serve.
@@ -72,6 +74,7 @@ impl RouteFinding {
     fn from_problem(problem: RoutingProblem) -> Self {
         let kind = match problem.reason {
             _ if problem.is_failure() => RouteFindingKind::NotServed,
+            OTHER_CONTROLLER_REASON => RouteFindingKind::LeftToController,
             SELF_SIGNED_REASON => RouteFindingKind::SelfSigned,
             _ => RouteFindingKind::Difference,
         };

@@ -88,7 +88,7 @@ pub(crate) fn report_if_hidden(input: &InputObject, findings: &mut FindingList) 
     } else {
         return false;
     };
-    findings.add_once(FindingStatus::Unknown, input, message.to_owned(), remedy);
+    findings.add(FindingStatus::Unknown, input, message.to_owned(), remedy);
     true
 }
 

@@ -72,7 +72,7 @@ impl Kustomizations {
             if fields.iter().any(changes_objects) {
                 let message = "has patches, generators or remote resources, which are not checked";
                 let remedy = "pass the output of `kubectl kustomize DIRECTORY`";
-                findings.add_file_once(FindingStatus::Unknown, &file.name, message, remedy);
+                findings.add_for_file(FindingStatus::Unknown, &file.name, message, remedy);
             }
             kustomizations.own_files.insert(path);
         }

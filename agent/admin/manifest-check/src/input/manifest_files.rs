@@ -1,5 +1,6 @@
 //! Reads the objects of the files. A repository also has YAML for other programs, which is not a mistake.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use agent_socket::{FindingStatus, ManifestText};
@@ -26,7 +27,7 @@ pub(crate) fn read_objects(
                 "is a chart, whose templates are not checked",
                 "pass the output of `helm template DIRECTORY`",
             );
-            findings.add_file_once(FindingStatus::Unknown, file, message, remedy);
+            findings.add_for_file(FindingStatus::Unknown, file, message, remedy);
             continue;
         }
         let is_template = chart_directories.iter().any(|chart| path.starts_with(chart.join("templates")));
@@ -38,7 +39,7 @@ pub(crate) fn read_objects(
         if !results.is_empty() && results.iter().all(Result::is_err) && !resembles_manifest(&text) {
             let remedy =
                 "nothing has to change if the file is meant for another program, such as Helm or Ansible";
-            findings.add_file_once(FindingStatus::Unknown, file, "has no Kubernetes objects", remedy);
+            findings.add_for_file(FindingStatus::Unknown, file, "has no Kubernetes objects", remedy);
             continue;
         }
         for result in results {
@@ -56,4 +57,20 @@ pub(crate) fn read_objects(
         }
     }
     objects
+}
+
+/// Equal definitions are harmless. Many repositories repeat a Namespace in each of its files.
+pub(crate) fn report_repeated_definitions(objects: &[InputObject], findings: &mut FindingList) {
+    let mut definitions = HashMap::new();
+    for input in objects {
+        let id = &input.object.id;
+        let first =
+            *definitions.entry((id.group(), &id.kind, id.namespace_or_default(), &id.name)).or_insert(input);
+        if first.object.content != input.object.content {
+            let message =
+                format!("is defined twice with different content, in {} and in {}", first.file, input.file);
+            let remedy = "keep one definition. If the files are for different clusters or namespaces, check them separately";
+            findings.add(FindingStatus::Warning, input, message, remedy);
+        }
+    }
 }

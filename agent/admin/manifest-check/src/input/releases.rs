@@ -97,6 +97,6 @@ pub(crate) fn is_unrendered(input: &InputObject) -> bool {
 
 pub(crate) fn report_if_unrendered(input: &InputObject, findings: &mut FindingList) {
     if let Some((message, remedy)) = describe_unrendered(input) {
-        findings.add_once(FindingStatus::Unknown, input, message.to_owned(), remedy);
+        findings.add(FindingStatus::Unknown, input, message.to_owned(), remedy);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn report_cert_manager_objects(objects: &[InputObject], findings: &mu
     for input in objects.iter().filter(|input| is_cert_manager_object(input)) {
         if input.object.id.kind == "Certificate" {
             let (message, remedy) = explain_certificate(input, objects);
-            findings.add_once(FindingStatus::Warning, input, message.to_owned(), remedy);
+            findings.add(FindingStatus::Warning, input, message.to_owned(), remedy);
         } else if input.object.content["spec"]["acme"].is_object() {
             let message = "needs cert-manager, whose work for sites Bramble does itself".to_owned();
             let remedy = format!("to replace the issuer, {}", translate_issuer(input, objects).to_remedy());
@@ -29,7 +29,7 @@ pub(crate) fn report_cert_manager_objects(objects: &[InputObject], findings: &mu
         } else {
             let remedy = "keep cert-manager. For sites in .local, .home.arpa, .internal and .lan, you can run \
                 `kube-config certificates home-ca` instead";
-            findings.add_once(FindingStatus::Warning, input, "needs cert-manager".to_owned(), remedy);
+            findings.add(FindingStatus::Warning, input, "needs cert-manager".to_owned(), remedy);
         }
     }
 }

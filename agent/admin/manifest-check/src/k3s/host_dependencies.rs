@@ -89,7 +89,7 @@ pub(crate) fn report_host_dependencies(
             {
                 let message = format!("gets no pods, because only k3s has the RuntimeClass {class}");
                 let remedy = "remove runtimeClassName. Bramble has one runtime, and gives devices to pods as resources";
-                findings.add_once(FindingStatus::Problem, input, message, remedy);
+                findings.add(FindingStatus::Problem, input, message, remedy);
             }
         }
     }
@@ -110,7 +110,7 @@ fn report_status_port(input: &InputObject, status_port: u16, findings: &mut Find
         array_at(pod_spec, "/containers").iter().flat_map(|container| array_at(container, "/ports"));
     if ports.any(|port| port[field] == status_port && port["protocol"] != "UDP") {
         let message = format!("needs port {status_port} of its node, which the status page uses");
-        findings.add_once(FindingStatus::Problem, input, message, "set another status_port in config.toml");
+        findings.add(FindingStatus::Problem, input, message, "set another status_port in config.toml");
     }
 }
 
@@ -120,7 +120,7 @@ fn report_longhorn_directory(input: &InputObject, findings: &mut FindingList) {
         let message =
             "installs Longhorn, which looks for a kubelet process that Bramble does not have".to_owned();
         let remedy = "set the value csi.kubeletRootDir=/var/lib/kubelet, unless a file or Secret has it";
-        findings.add_once(FindingStatus::Warning, input, message, remedy);
+        findings.add(FindingStatus::Warning, input, message, remedy);
     }
 }
 
@@ -135,14 +135,14 @@ fn report_host_paths(input: &InputObject, findings: &mut FindingList) {
         volumes.iter().flat_map(|volume| ["/hostPath/path", "/local/path"].map(|at| str_at(volume, at)));
     for (directory, remedy) in paths.filter_map(find_missing_directory) {
         let message = format!("mounts a path in {directory}, which the nodes do not have");
-        findings.add_once(FindingStatus::Problem, input, message, remedy);
+        findings.add(FindingStatus::Problem, input, message, remedy);
     }
     // Only the chart knows what it does with a value.
     for release in find_chart_releases(input) {
         let fields = text_fields(&read_values(release.settings).unwrap_or_default().into());
         for (directory, remedy) in fields.iter().filter_map(|field| find_missing_directory(&field.text)) {
             let message = format!("gives its chart a path in {directory}, which the nodes do not have");
-            findings.add_once(FindingStatus::Warning, input, message, remedy);
+            findings.add(FindingStatus::Warning, input, message, remedy);
         }
     }
 }
@@ -158,11 +158,11 @@ fn report_node_labels(input: &InputObject, selector: &Value, findings: &mut Find
         let is_instance_type = label.ends_with("kubernetes.io/instance-type") && value == "k3s";
         if is_instance_type || label == "node-role.kubernetes.io/etcd" || label.starts_with("k3s.io/") {
             let message = format!("stays pending, because only k3s gives nodes this label: {label}={value}");
-            findings.add_once(FindingStatus::Warning, input, message, "remove it from nodeSelector");
+            findings.add(FindingStatus::Warning, input, message, "remove it from nodeSelector");
         } else if !AUTOMATIC_NODE_LABELS.iter().any(|prefix| label.starts_with(prefix)) {
             let message = format!("needs a node with the label {label}={value}");
             let remedy = "add it with `kubectl label node`, unless a program in the cluster does that";
-            findings.add_once(FindingStatus::Unknown, input, message, remedy);
+            findings.add(FindingStatus::Unknown, input, message, remedy);
         }
     }
 }
@@ -184,7 +184,7 @@ fn report_names_and_addresses(
             let message = format!("names the Service {TRAEFIK_SERVICE}, which only k3s has");
             let remedy =
                 "use ingress.kube-system for the ports 80 and 443. Traefik's API and metrics do not exist";
-            findings.add_once(FindingStatus::Warning, input, message, remedy);
+            findings.add(FindingStatus::Warning, input, message, remedy);
         }
         for captures in K3S_ADDRESS.captures_iter(&field.text) {
             let (text, [address]) = captures.extract();
@@ -192,7 +192,7 @@ fn report_names_and_addresses(
                 let key = if address.starts_with("10.42.") { "cluster_cidr" } else { "service_cidr" };
                 let message = format!("names {text}, which is in the {key} of k3s, but not of this cluster");
                 let remedy = format!("change the address, or create the cluster with the {key} of k3s");
-                findings.add_once(FindingStatus::Warning, input, message, &remedy);
+                findings.add(FindingStatus::Warning, input, message, &remedy);
             }
         }
     }

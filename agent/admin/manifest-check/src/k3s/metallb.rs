@@ -31,12 +31,12 @@ pub(crate) fn report_address_pools(
                 get any of its addresses";
             let remedy = "leave out the ranges of other networks, and give each Service its address with the annotation \
                 metallb.io/loadBalancerIPs. Or keep MetalLB";
-            findings.add_once(FindingStatus::Warning, pool, message.to_owned(), remedy);
+            findings.add(FindingStatus::Warning, pool, message.to_owned(), remedy);
         }
         for range in array_at(spec, "/addresses").iter().filter_map(|range| range.as_str()) {
             if range.contains(':') {
                 let message = "without MetalLB: the pool has no IPv6 addresses".to_owned();
-                findings.add_once(FindingStatus::Warning, pool, message, "use IPv4, or keep MetalLB");
+                findings.add(FindingStatus::Warning, pool, message, "use IPv4, or keep MetalLB");
             } else {
                 // MetalLB accepts spaces around the hyphen, at which a shell would split the range.
                 ranges.push(range.replace(' ', ""));
@@ -48,7 +48,7 @@ pub(crate) fn report_address_pools(
         let message = "configures MetalLB, whose work Bramble does itself".to_owned();
         let command = RemedyCommand::new("kube-config address-pool").arg(&pool);
         let remedy = format!("leave it out with MetalLB, and run `{command}`");
-        findings.add_once(FindingStatus::Warning, input, message, &remedy);
+        findings.add(FindingStatus::Warning, input, message, &remedy);
     }
     // An invalid pool is not recommended. For example, a range can be a variable of a template.
     pool.parse::<AddressPool>().ok()?;

@@ -1,6 +1,8 @@
 //! Recognizes the charts and images of programs whose work Bramble does itself.
 
-use agent_socket::FindingStatus;
+use std::collections::BTreeMap;
+
+use agent_socket::{FindingStatus, ManifestFinding};
 use ingress::RouteFindingKind;
 use resources::rules::ingress_classes::{AdoptedClass, INGRESS_CLASS_ANNOTATION};
 use resources::{array_at, str_at};
@@ -113,21 +115,28 @@ pub(crate) fn report_replaced_programs(input: &InputObject, findings: &mut Findi
                 "leave it out with these Plans, and upgrade with `kube-config upgrade`",
             ),
         };
-        findings.add_once(status, input, format!("installs {}, {effect}", program.name), remedy);
+        findings.add(status, input, format!("installs {}, {effect}", program.name), remedy);
     }
 }
 
 /// If the manifests install an ingress controller, its routes work, whatever Bramble's ingress would refuse of them.
 pub(crate) fn qualify_findings_about_routes(objects: &[InputObject], findings: &mut FindingList) {
-    for program in objects.iter().flat_map(find_programs) {
+    let programs =
+        BTreeMap::from_iter(objects.iter().flat_map(find_programs).map(|program| (program.name, program)));
+    for program in programs.into_values() {
         let ProgramRole::IngressController(class) = program.role else { continue };
         let routes = objects.iter().filter(|input| belongs_to_controller(input, class));
         let routes: Vec<String> = routes.map(|input| input.object.id.to_string()).collect();
+        let is_about_route =
+            |finding: &ManifestFinding| finding.object.as_ref().is_some_and(|name| routes.contains(name));
+        findings.retain(|(code, finding)| {
+            *code != FindingCode::Route(RouteFindingKind::LeftToController) || !is_about_route(finding)
+        });
         for (code, finding) in findings.iter_mut_with_codes() {
             let is_refused_by_ingress =
                 finding.status == FindingStatus::Problem && *code != FindingCode::ApiRefusal;
             if (is_refused_by_ingress || matches!(code, FindingCode::MissingAddon(_)))
-                && finding.object.as_ref().is_some_and(|object| routes.contains(object))
+                && is_about_route(finding)
             {
                 finding.status = FindingStatus::Warning;
                 finding.message = format!("without {}: {}", program.name, finding.message);

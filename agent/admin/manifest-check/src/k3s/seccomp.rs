@@ -28,7 +28,7 @@ pub(crate) fn report_default_profile(input: &InputObject, findings: &mut Finding
                 "uses {program}, which the default seccomp profile can keep from creating containers. k3s applies no profile"
             );
             let remedy = "set securityContext.seccompProfile.type: Unconfined for the container";
-            findings.add_once(FindingStatus::Warning, input, message, remedy);
+            findings.add(FindingStatus::Warning, input, message, remedy);
         }
     }
 }

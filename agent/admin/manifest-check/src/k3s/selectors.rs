@@ -45,14 +45,14 @@ fn report_service(
         let remedy = "leave it out. The Service ingress.kube-system has the ports 80 and 443, and can get the type \
             LoadBalancer";
         if traefik_namespaces.contains(&id.namespace_or_default()) {
-            findings.add_once(FindingStatus::Warning, service, format!("without Traefik: {message}"), remedy);
+            findings.add(FindingStatus::Warning, service, format!("without Traefik: {message}"), remedy);
         } else if is_in_kube_system {
-            findings.add_once(status, service, message.to_owned(), remedy);
+            findings.add(status, service, message.to_owned(), remedy);
         }
     } else if is_in_kube_system && selects_missing_pods("k8s-app", "kube-dns") {
         let message = "has no endpoints, because it selects the pods of CoreDNS".to_owned();
         let remedy = "leave it out. Pods use the Service kube-dns of the cluster. For the LAN, run a DNS server as a pod";
-        findings.add_once(status, service, message, remedy);
+        findings.add(status, service, message, remedy);
     }
 }
 
@@ -66,7 +66,7 @@ fn report_policy(policy: &InputObject, traefik_namespaces: &[&str], findings: &m
             );
             let remedy =
                 format!("also allow pods with the label {NAME_LABEL}=bramble-ingress in kube-system");
-            findings.add_once(FindingStatus::Warning, policy, message, &remedy);
+            findings.add(FindingStatus::Warning, policy, message, &remedy);
         }
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn report_classless_ingresses(objects: &[InputObject], findings: &mut
                 "has tls and no class, so requests without TLS are redirected to HTTPS, unlike under Traefik";
             let command = annotate_command(CLASSLESS_INGRESSES_ANNOTATION, "traefik");
             let remedy = format!("to keep the behaviour of Traefik, {command}");
-            findings.add_once(FindingStatus::Warning, ingress, message.to_owned(), &remedy);
+            findings.add(FindingStatus::Warning, ingress, message.to_owned(), &remedy);
         }
     }
 }

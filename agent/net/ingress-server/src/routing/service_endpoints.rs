@@ -16,6 +16,8 @@ use crate::routing::namespaced_name::NamespacedName;
 
 /// How many Services of the type ExternalName can lead to each other.
 const MAX_EXTERNAL_NAMES: usize = 4;
+/// The labels that usually have the name of a program.
+const NAME_LABELS: [&str; 4] = ["app.kubernetes.io/name", "app", "k8s-app", "name"];
 
 /// A port of a Service as a route names it.
 #[derive(Clone, Copy, Debug)]
@@ -84,10 +86,16 @@ impl<'a> ServiceIndex<'a> {
         services.get(&(name.namespace.as_str(), name.name.as_str())).copied()
     }
 
-    /// The Services that have the label of Traefik's chart.
+    /// The Services that are named or labelled as Traefik, or that select pods with such a label. Manifests without
+    /// Traefik's chart often label only the pods.
     pub fn traefik_services(&self) -> impl Iterator<Item = &'a Service> {
         let is_traefik = |service: &&Service| {
-            service.labels().get("app.kubernetes.io/name").is_some_and(|name| name == "traefik")
+            let selector = service.spec.iter().flat_map(|spec| spec.selector.iter().flatten());
+            let labels =
+                selector.chain(service.labels()).filter(|(key, _)| NAME_LABELS.contains(&key.as_str()));
+            let mut names = labels.map(|(_, name)| name).chain(&service.metadata.name);
+            // Other names, such as traefik-forward-auth, belong to other programs.
+            names.any(|name| name == "traefik" || name.starts_with("traefik-ingress"))
         };
         self.services.values().copied().filter(is_traefik)
     }
@@ -272,6 +280,23 @@ mod tests {
     fn addresses(endpoints: Value) -> Vec<String> {
         let found = find(ServicePortRef::Number(80), endpoints).unwrap();
         found.addresses.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn service_of_traefik_is_found_without_the_labels_of_its_chart() {
+        for (name, labels, selector, expected) in [
+            ("proxy", json!({"app.kubernetes.io/name": "traefik"}), json!({}), 1),
+            ("proxy", json!({}), json!({"app": "traefik"}), 1),
+            ("proxy", json!({}), json!({"k8s-app": "traefik-ingress-lb"}), 1),
+            ("traefik", json!({}), json!({"role": "edge"}), 1),
+            ("traefik-valkey", json!({"app.kubernetes.io/instance": "traefik"}), json!({"app": "valkey"}), 0),
+            ("auth", json!({}), json!({"app": "traefik-forward-auth"}), 0),
+        ] {
+            let metadata = json!({"namespace": "edge", "name": name, "labels": labels});
+            let service = json!({"metadata": metadata, "spec": {"selector": selector}});
+            let services = [Arc::new(serde_json::from_value(service.clone()).unwrap())];
+            assert_eq!(ServiceIndex::new(&services, &[]).traefik_services().count(), expected, "{service}");
+        }
     }
 
     #[test]

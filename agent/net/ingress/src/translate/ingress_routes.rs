@@ -30,8 +30,8 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use self::authentication::{add_authentication, add_client_certificates};
 pub(crate) use self::classes::{
-    ADOPTED_CLASS_REASON, DEFAULT_CLASS_ANNOTATION, add_default_certificate, ingress_owner, is_default_class,
-    report_class_parameters, report_other_classes,
+    ADOPTED_CLASS_REASON, DEFAULT_CLASS_ANNOTATION, OTHER_CONTROLLER_REASON, add_default_certificate,
+    ingress_owner, is_default_class, report_class_parameters, report_other_classes,
 };
 use self::middlewares::add_middlewares;
 pub(crate) use self::middlewares::translate_middlewares;

@@ -14,6 +14,7 @@ use crate::translate::routing_builder::RoutingBuilder;
 pub(crate) const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The reason of the only event that is not a warning.
 pub(crate) const ADOPTED_CLASS_REASON: &str = "ClassAdopted";
+pub(crate) const OTHER_CONTROLLER_REASON: &str = "ClassOfOtherController";
 
 /// An Ingress without a class belongs to the default class. One to which a competitor has given an address is
 /// [`IngressOwner::Other`], because that controller is certainly installed.
@@ -60,12 +61,11 @@ pub(crate) fn report_other_classes<'a>(
             }
             IngressOwner::Competitor { adoptable, ingress_class } => {
                 let message = format!(
-                    "the IngressClass {ingress_class} leaves this Ingress to another controller, which has given it no \
-                     address. If that controller is not installed, let Bramble serve the class {}: kubectl delete \
-                     ingressclass {ingress_class}",
+                    "the IngressClass {ingress_class} leaves this Ingress to another controller. If that controller is \
+                     not installed, let Bramble serve the class {}: kubectl delete ingressclass {ingress_class}",
                     adoptable.name()
                 );
-                ("ClassOfOtherController", message)
+                (OTHER_CONTROLLER_REASON, message)
             }
             IngressOwner::Nodes | IngressOwner::Other => continue,
         };

@@ -25,7 +25,7 @@ use super::objects::{
 };
 use super::rule_syntax::{ParsedRule, RuleSyntax, parse_rule};
 use super::transports::report_ignored_fields;
-use crate::translate::ingress_routes::{REFUSAL, translate_middlewares};
+use crate::translate::ingress_routes::{OTHER_CONTROLLER_REASON, REFUSAL, translate_middlewares};
 use crate::translate::routing_builder::{IssuerOptions, RoutingBuilder, TlsRequest};
 
 /// The entry points of Traefik's chart for its own pages. Only pods reach them.
@@ -138,10 +138,10 @@ fn report_leftover_class(
     }
     for object in objects.all_routes() {
         let message = format!(
-            "the IngressClass {ingress_class} leaves this object to Traefik, but Traefik has no Service. If Traefik is not \
-             installed, run: kubectl delete ingressclass {ingress_class}"
+            "the IngressClass {ingress_class} leaves this object to Traefik, but no Service has the name or the labels of \
+             Traefik. If Traefik is not installed, run: kubectl delete ingressclass {ingress_class}"
         );
-        builder.report_problem(&object.reference, "ClassOfOtherController", message);
+        builder.report_problem(&object.reference, OTHER_CONTROLLER_REASON, message);
     }
 }
 
