@@ -191,8 +191,8 @@ impl RequestHandler {
             return Err(invalid_address());
         };
         let table = self.table.borrow().clone();
-        if connection.port == self.ports.http
-            && request.method() == Method::GET
+        // A tunnel, or a proxy's redirect to HTTPS, leads the CA's request to another port than 80.
+        if request.method() == Method::GET
             && let Some(answer) = table.find_challenge_answer(&host, &path)
         {
             return Err(Box::new(challenge_response(answer)));

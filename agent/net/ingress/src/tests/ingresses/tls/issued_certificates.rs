@@ -11,7 +11,7 @@ use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
 use rustls::pki_types::CertificateDer;
 use serde_json::{Value, json};
 
-use super::{PASSTHROUGH, PORTS, TlsClient, certificate_secret, get_with_tls, site};
+use super::{PASSTHROUGH, PORTS, TlsClient, certificate_secret, site};
 use crate::ingress_controller::site_faults::{fault_of_problem, find_expiry_fault};
 use crate::ingress_controller::site_snapshot::{
     build_snapshot, list_cert_manager_secrets, list_current_certificates,
@@ -328,7 +328,18 @@ async fn challenge_is_answered_before_access_rules_and_opens_nothing_else() {
             assert_eq!(proxy.get("a.test", &path(token)).await.status, status, "{token}");
         }
         assert_eq!(proxy.get("b.test", &path("token")).await.status, 404);
-        assert_ne!(get_with_tls(&proxy, "a.test", &path("token"), None).await.body, "token.key");
+        // A tunnel sends its own name in the handshake.
+        for server_name in ["a.test", "ingress.kube-system.svc"] {
+            let mut client = TlsClient::connect(&proxy, server_name, None).await.unwrap();
+            assert_eq!(client.get("a.test", &path("token")).await.body, "token.key");
+            assert_eq!(client.get("b.test", &path("token")).await.status, 404);
+            let status_of_site = client.get("a.test", "/").await.status;
+            assert!(status == 308 || status_of_site == status, "{status_of_site}");
+            for token in ["", "other", "token/", "token2", "token/../../../admin"] {
+                let response = client.get("a.test", &path(token)).await;
+                assert!(response.status == status_of_site && response.body != "token.key", "{token}");
+            }
+        }
     }
     assert!(!build(&[gateway(Some("a.test"), 443)]).table.ports.contains_key(&80));
 
