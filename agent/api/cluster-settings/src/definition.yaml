@@ -142,7 +142,7 @@ spec:
                         maxItems: 50
                         items: {type: string}
                       email:
-                        description: The address at which the CA can contact you.
+                        description: The contact address for a new account. Some CAs need it. Let's Encrypt sends no expiry notices.
                         type: string
                       directory:
                         description: The https address of the ACME directory. The default is Let's Encrypt.

@@ -23,7 +23,7 @@ pub const COMMAND_TIME_ANNOTATION: &str = "bramble.io/command-time";
 
 /// Raise it with each change of `definition.yaml`. A leader never replaces a later schema, because the API would then
 /// drop the fields that this leader does not know.
-const SCHEMA_REVISION: u32 = 8;
+const SCHEMA_REVISION: u32 = 9;
 const SCHEMA_REVISION_ANNOTATION: &str = "bramble.io/schema-revision";
 /// The leader writes the object a few times after each change, and creates a deleted object again after two seconds.
 const MAX_WRITE_ATTEMPTS: u32 = 50;

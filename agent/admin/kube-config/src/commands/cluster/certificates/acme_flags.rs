@@ -21,7 +21,7 @@ pub(super) struct AcmeFlags {
     /// Stop ordering certificates for this domain.
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', value_parser = normalize_domain)]
     remove_domain: Vec<String>,
-    /// The address at which the CA can contact you, or off. It is sent only when the account is created.
+    /// The contact address for a new account, or off. Some CAs need it. Let's Encrypt sends no expiry notices.
     #[arg(long, value_name = "ADDRESS")]
     email: Option<String>,
     /// Prove your names with DNS records at this provider, instead of through port 80. The command asks for the token.
