@@ -161,6 +161,47 @@ fn failures_are_problems_until_a_backup_succeeds() {
     cluster.wait_for_success(1, "! kube-config info | grep -i backup");
 }
 
+/// Makes the restic of the tests fail where it skips a snapshot, as restic does since its commit 62991338e.
+const INSTALL_FAILING_RESTIC: &str = r#"mv /usr/local/bin/restic /usr/local/bin/restic-old
+cat >/usr/local/bin/restic <<'END'
+#!/bin/sh
+case " $* " in *" snapshots --no-lock "*) ;; *) exec restic-old "$@" ;; esac
+restic-old "$@" >.list 2>.messages
+status=$?
+grep -v '^Ignoring ' .messages >&2
+error=$(sed -n 's/^Ignoring "[^"]*": //p' .messages | head -n 1)
+[ -n "$error" ] || { cat .list; exit $status; }
+printf '{"message_type":"exit_error","code":1,"message":"%s"}\n' "$error" >&2
+exit 1
+END
+chmod +x /usr/local/bin/restic"#;
+
+#[test]
+fn damaged_snapshots_do_not_block_the_list() {
+    let (cluster, disk, _) = &start_site("backup-snapshots");
+    let list = || cluster.run(1, "kube-config auto-backup ls 2>&1");
+    add_snapshots(cluster, disk, "2020-01-01", "own");
+    let intact = list();
+    assert!(intact.contains("default/site") && !intact.contains("damaged"), "{intact}");
+    cluster.run(
+        1,
+        &disk.in_root("cd bramble-backups/snapshots; for i in 0 f; do seq 99 >$(printf $i%063d 1); done"),
+    );
+    let with_old_restic = list();
+    assert!(with_old_restic.contains("some backups are damaged"), "{with_old_restic}");
+    assert!(with_old_restic.ends_with(&intact), "{with_old_restic}");
+    cluster.run(1, INSTALL_FAILING_RESTIC);
+    let error = cluster.expect_failure(1, &disk.in_root("restic --no-cache snapshots --no-lock"));
+    assert!(error.contains("failed to load snapshot"), "{error}");
+    assert_eq!(list(), with_old_restic);
+
+    cluster.run(1, CHECK);
+    assert!(!list().contains("damaged"));
+    cluster.run(1, &disk.in_root("truncate -s -1 bramble-backups/snapshots/*"));
+    let output = cluster.try_run(1, "kube-config auto-backup ls 2>&1").stdout;
+    assert!(output.contains("some backups are damaged") && !output.contains("default/site"), "{output}");
+}
+
 #[test]
 #[ignore = "slow: hack/test --release"]
 fn backup_from_the_future_makes_the_user_choose() {
@@ -243,9 +284,4 @@ fn old_files_are_read_in_place_and_again_if_they_change() {
     let choice = choices.lines().rfind(|line| line.ends_with("of the deleted claim")).expect(&choices);
     cluster.run(1, &format!("kube-config volume restore --yes site {choice}"));
     wait_for_page(cluster, "third\n");
-
-    // A damaged snapshot is reported, and does not hide the other snapshots.
-    cluster.run(1, &disk.in_root("truncate -s -1 $(ls -tr bramble-backups/snapshots/* | head -n1)"));
-    cluster
-        .run(1, "kube-config auto-backup ls 2>&1 | grep -A99 'some backups are damaged' | grep default/site");
 }

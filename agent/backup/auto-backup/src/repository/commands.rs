@@ -15,10 +15,9 @@ use super::progress::follow_backup;
 use crate::error::{AutoBackupError, Result, io_error};
 use crate::rules::failure::FailureCause;
 use crate::rules::locks::RepositoryLock;
-use crate::rules::losses::DAMAGED_TAG;
+use crate::rules::messages::find_unreadable_snapshot;
 use crate::rules::snapshots::{
-    COMPLETE_TAG, EXTRA_TAG, STATE_TAGS, SnapshotList, SnapshotOrigin, UNVERIFIED_TAG, format_volume_tags,
-    parse_snapshots,
+    STATE_TAGS, SnapshotList, SnapshotOrigin, UNVERIFIED_TAG, format_volume_tags, parse_snapshots,
 };
 
 const STATE_FILE: &str = "cluster.backup";
@@ -66,25 +65,28 @@ impl ResticSession {
         self.read_snapshots(RunMode::Long)
     }
 
+    /// restic after 0.19.1 fails at the first snapshot that it cannot read, so it is asked again for all other snapshots.
+    /// It refuses `--tag` together with IDs.
     fn read_snapshots(&self, mode: RunMode<'_>) -> Result<SnapshotList> {
-        let (output, messages) = self.run_with_messages(
-            mode,
-            &[
-                "snapshots",
-                "--no-lock",
-                "--json",
-                "--tag",
-                COMPLETE_TAG,
-                "--tag",
-                EXTRA_TAG,
-                "--tag",
-                DAMAGED_TAG,
-            ],
-        )?;
-        Ok(SnapshotList {
-            snapshots: parse_snapshots(&output)?,
-            is_incomplete: messages.contains(SKIPPED_SNAPSHOT_TEXT),
-        })
+        const COMMAND: [&str; 3] = ["snapshots", "--no-lock", "--json"];
+        let mut run = self.execute(mode, &COMMAND, None)?;
+        let is_incomplete = run.failure.is_some() || run.messages.contains(SKIPPED_SNAPSHOT_TEXT);
+        if run.failure.is_some() && find_unreadable_snapshot(&run.messages).is_some() {
+            let mut ids = self.list_ids("snapshots")?;
+            while let Some(unreadable) = run.failure.as_ref().and(find_unreadable_snapshot(&run.messages)) {
+                let count = ids.len();
+                ids.retain(|id| !id.starts_with(unreadable));
+                if ids.len() == count {
+                    break;
+                } else if ids.is_empty() {
+                    return Ok(SnapshotList { snapshots: Vec::new(), is_incomplete });
+                }
+                let arguments = Vec::from_iter(COMMAND.into_iter().chain(ids.iter().map(String::as_str)));
+                run = self.execute(mode, &arguments, None)?;
+            }
+        }
+        run.ensure_success()?;
+        Ok(SnapshotList { snapshots: parse_snapshots(&run.output)?, is_incomplete })
     }
 
     pub(crate) fn list_locks(&self) -> Result<Vec<RepositoryLock>> {

@@ -85,7 +85,7 @@ impl ResticSession {
         }
     }
 
-    fn list_ids(&self, file_type: &str) -> Result<BTreeSet<String>> {
+    pub(super) fn list_ids(&self, file_type: &str) -> Result<BTreeSet<String>> {
         Ok(self.run_strictly(&["list", file_type, "--no-lock"])?.lines().map(str::to_owned).collect())
     }
 

@@ -173,6 +173,11 @@ pub(crate) fn parse_damage(messages: &str) -> Option<RepositoryDamage> {
     (!is_unknown && !damage.is_empty()).then_some(damage)
 }
 
+/// Returns the short ID of a snapshot that restic could not read.
+pub(crate) fn find_unreadable_snapshot(messages: &str) -> Option<&str> {
+    messages.rsplit_once("failed to load snapshot ")?.1.split_once(':').map(|(id, _)| id)
+}
+
 fn find_word_after<'a>(line: &'a str, marker: &str) -> Option<&'a str> {
     line.split_once(marker)?.1.split(['>', ' ']).next()
 }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use super::losses::{DAMAGED_TAG, parse_loss_tags};
 use crate::error::Result;
 
 /// Each usable snapshot has this tag. Snapshots that the user makes in the same repository are never deleted.
@@ -93,15 +94,19 @@ pub fn format_local_time(seconds: i64) -> String {
 struct ResticSnapshot {
     short_id: String,
     time: Timestamp,
+    #[serde(default)]
     hostname: String,
+    #[serde(default)]
     tags: Vec<String>,
     #[serde(default)]
     summary: serde_json::Value,
 }
 
-/// Parses the output of `restic snapshots --json --tag TAG`. The oldest snapshot comes first.
+/// Returns Bramble's usable snapshots in the output of `restic snapshots --json`. The oldest snapshot comes first.
 pub(crate) fn parse_snapshots(output: &[u8]) -> Result<Vec<BackupSnapshot>> {
-    let snapshots: Vec<ResticSnapshot> = serde_json::from_slice(output)?;
+    let mut snapshots: Vec<ResticSnapshot> = serde_json::from_slice(output)?;
+    let is_own_tag = |tag: &String| [COMPLETE_TAG, EXTRA_TAG, DAMAGED_TAG].contains(&tag.as_str());
+    snapshots.retain(|snapshot| snapshot.tags.iter().any(is_own_tag));
     let convert = |ResticSnapshot { short_id, time, hostname, tags, summary }| {
         let value =
             |prefix| tags.iter().find_map(|tag| tag.strip_prefix(prefix)).unwrap_or_default().to_owned();
@@ -114,7 +119,7 @@ pub(crate) fn parse_snapshots(output: &[u8]) -> Result<Vec<BackupSnapshot>> {
             kind: value("kind="),
             name: percent_encoding::percent_decode_str(&value("name=")).decode_utf8_lossy().into_owned(),
             lineage: parse_lineage(&tags),
-            losses: super::losses::parse_loss_tags(&tags),
+            losses: parse_loss_tags(&tags),
             bytes: summary["total_bytes_processed"].as_u64(),
             ..Default::default()
         }
@@ -136,4 +141,22 @@ pub(crate) fn order_snapshots(mut snapshots: Vec<BackupSnapshot>) -> Vec<BackupS
     }
     snapshots.sort_by_key(BackupSnapshot::serial);
     snapshots
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn snapshots_of_the_owner_and_unverified_snapshots_are_not_listed() {
+        let time = "2027-01-01T00:00:00Z";
+        let tagged = |tag: &str| json!({"short_id": tag, "time": time, "hostname": "a", "tags": [tag]});
+        let mut output = [COMPLETE_TAG, EXTRA_TAG, DAMAGED_TAG, UNVERIFIED_TAG, "own"].map(tagged).to_vec();
+        output.push(json!({"short_id": "untagged", "time": time}));
+        let snapshots = parse_snapshots(json!(output).to_string().as_bytes()).unwrap();
+        let ids = Vec::from_iter(snapshots.iter().map(|snapshot| &snapshot.id));
+        assert_eq!(ids, [COMPLETE_TAG, EXTRA_TAG, DAMAGED_TAG]);
+    }
 }
