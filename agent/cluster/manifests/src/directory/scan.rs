@@ -11,6 +11,7 @@ use resources::rules::static_charts::MAX_STATIC_CHART_BYTES;
 
 use super::copy::DirectoryCopy;
 use crate::file::{FileContent, ManifestFile};
+use crate::foreign_files::read_kustomization;
 use crate::static_chart::static_chart_manifest;
 
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -109,7 +110,10 @@ impl DirectoryContent {
             Err(error) => (unreadable(&error), None),
         };
         if path.with_added_extension(SKIP_EXTENSION).exists() {
-            content = FileContent::Ignored;
+            // A Kustomization is never applied, and only its text tells which files are patches.
+            if !matches!(&content, FileContent::Text(text) if read_kustomization(path, text).is_some()) {
+                content = FileContent::Ignored;
+            }
             self.copy.files.insert(format!("{relative_path}.{SKIP_EXTENSION}"), Some(Vec::new()));
         }
         self.copy.files.insert(relative_path.clone(), bytes);
@@ -315,6 +319,21 @@ mod tests {
         let mut expected_files = files;
         expected_files[4].1 = unreadable(&rustix::io::Errno::NOENT.into());
         assert_eq!(other_files, expected_files);
+    }
+
+    #[test]
+    fn skipped_kustomization_still_names_its_patches() {
+        let directory = tempfile::tempdir().unwrap();
+        let patches = "patches: [{path: patch.yaml}]";
+        let flux = "{apiVersion: kustomize.toolkit.fluxcd.io/v1, kind: Kustomization}";
+        std::fs::write(directory.path().join("kustomization.yaml.skip"), "").unwrap();
+        for (text, content) in
+            [(patches, FileContent::Text(patches.to_owned())), (flux, FileContent::Ignored)]
+        {
+            std::fs::write(directory.path().join("kustomization.yaml"), text).unwrap();
+            let files = read_directory(directory.path(), Manifests, &HashSet::new(), None).unwrap().files;
+            assert_eq!(files[0].content, content);
+        }
     }
 
     #[test]
