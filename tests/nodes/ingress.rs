@@ -2,6 +2,7 @@
 
 mod acme;
 mod gateways;
+mod home_ca_in_pods;
 mod home_names;
 mod limits;
 mod other_controllers;

@@ -5,6 +5,7 @@ The proxy appends each request to `requests.jsonl`. Files in the working directo
   clock-offset   seconds that are added to the header `Date`
   limited-until  the Unix time until which new orders are refused
   due-serial     the serial number, in hexadecimal, of a certificate that ARI wants to be renewed now
+  lagging        with any content: each order, authorization and certificate is missing at first, and orders are outdated
   held-step      a step, such as `finalize`, whose responses wait until the file is removed
 """
 
@@ -29,6 +30,9 @@ STEPS = {
     "dir": "directory",
     "sign-me-up": "newAccount",
     "order-plz": "newOrder",
+    "my-order": "order",
+    "authZ": "authorization",
+    "certZ": "certificate",
     "chalZ": "challenge",
     "finalize-order": "finalize",
     "renewal-info": "renewalInfo",
@@ -103,6 +107,12 @@ class AcmeFront(http.server.ThreadingHTTPServer):
         self.new_orders_by_finalize_url: dict[str, Json] = {}
         self.forbidden_authorizations: set[str] = set()
         self.replaced_certificates: set[str] = set()
+        self.replicated: set[str] = set()
+
+    def lags_once(self, key: str) -> bool:
+        is_new = key not in self.replicated
+        self.replicated.add(key)
+        return is_new and bool(read_fault("lagging"))
 
     def check_caa(self, host: str) -> Json | None:
         """The closest name with CAA records decides (RFC 8659, section 3)."""
@@ -115,6 +125,8 @@ class AcmeFront(http.server.ThreadingHTTPServer):
         return None
 
     def answer_without_pebble(self, step: str, url: str, payload: Json) -> Response | None:
+        if step in ("order", "authorization", "challenge", "finalize", "certificate") and self.lags_once(url):
+            return refuse(make_problem(404, "malformed", f"{step} not found"))
         if step == "renewalInfo":
             return suggest_renewal(url.rpartition("/")[2])
         if step == "newOrder" and (seconds := int(read_fault("limited-until") or 0) - time.time()) > 0:
@@ -147,6 +159,9 @@ class AcmeFront(http.server.ThreadingHTTPServer):
             self.new_orders_by_finalize_url[order["finalize"]] = payload
             # pebble reuses these authorizations, which are valid in its own records.
             self.forbidden_authorizations.difference_update(order["authorizations"])
+        if step == "order" and order["status"] == "valid" and self.lags_once(order["certificate"] + " in its order"):
+            order["status"] = "ready"
+            del order["certificate"]
         if self.forbidden_authorizations.intersection(order["authorizations"]):
             order["status"] = "invalid"
         if replaces := self.new_orders_by_finalize_url[order["finalize"]].get("replaces"):

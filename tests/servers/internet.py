@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs a CA, the name servers of example.test and a home router in a lab cluster's network, which has no uplink.
+"""Runs a CA, the name servers of example.test, a proxy and a home router in a lab cluster's network, which has no uplink.
 
   hack/node lan setsid -f tests/servers/internet.py DIRECTORY LAN_ADDRESS NODE_ADDRESS
 
@@ -9,10 +9,12 @@ The ACME directory is https://ca.test:14000/dir at LAN_ADDRESS, and `server-ca.c
 
 import argparse
 import base64
+import http.client
 import http.server
 import json
 import os
 import pathlib
+import ssl
 import subprocess
 import sys
 import threading
@@ -26,10 +28,11 @@ NAMED = pathlib.Path(__file__).resolve().parents[2] / "out/tools/named"
 MANAGEMENT_PORT = 15000
 # tests/nodes/ingress/public_names/internet.rs has these addresses too.
 ROUTER, RESOLVER, NAME_SERVER, OTHER_WEB_SERVER = "192.0.2.1", "192.0.2.8", "192.0.2.53", "192.0.2.80"
+PROXY = "192.0.2.43"
 # With a root zone of its own, BIND never asks another server.
 ZONES = {
     ".": f"ns.test. A {NAME_SERVER}\nexample.test. NS ns.test.\nchallenges.test. NS ns.test.",
-    "example.test": f"@ A {ROUTER}\n* A {ROUTER}",
+    "example.test": f"@ A {ROUTER}\n* A {ROUTER}\ntunnel A {PROXY}\nalways-https A {PROXY}",
     "challenges.test": "",
 }
 
@@ -45,10 +48,11 @@ def write(name: str, content: str) -> None:
 
 def start_router(lan: str, node: str) -> subprocess.Popen[bytes]:
     """The router forwards port 80 only from outside, and its resolver overrides the whole domain."""
-    for address in (ROUTER, RESOLVER, NAME_SERVER, OTHER_WEB_SERVER):
+    for address in (ROUTER, RESOLVER, NAME_SERVER, OTHER_WEB_SERVER, PROXY):
         run(f"ip address replace {address}/32 dev lo")
     rules = f"""table ip router {{
         chain forwarded {{ type nat hook output priority -100; ip daddr {ROUTER} tcp dport 80 dnat to {node}; }}
+        chain proxied {{ type nat hook output priority -100; ip daddr {PROXY} tcp dport 443 dnat to {node}; }}
     }}"""
     run("nft -f -", rules)
     command = f"""dnsmasq --keep-in-foreground --user=root --conf-file=/dev/null --pid-file --no-resolv --no-hosts
@@ -116,6 +120,28 @@ class OtherWebServer(http.server.BaseHTTPRequestHandler):
         self.send_error(404)
 
 
+class ProxyServer(http.server.BaseHTTPRequestHandler):
+    """Sends requests for `tunnel` to a node's HTTPS port, as cloudflared does. Redirects other hosts to HTTPS."""
+
+    node = ""
+
+    def do_GET(self) -> None:
+        host, body = self.headers["Host"].removesuffix(":80"), b""
+        if host.startswith("tunnel."):
+            context = ssl.create_default_context()
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            connection = http.client.HTTPSConnection(self.node, context=context)
+            connection.request("GET", self.path, headers={"Host": host, "X-Forwarded-Proto": "http"})
+            response = connection.getresponse()
+            body = response.read()
+            self.send_response(response.status)
+        else:
+            self.send_response(301)
+            self.send_header("Location", f"https://{host}{self.path}")
+        self.end_headers()
+        self.wfile.write(body)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("directory", "lan_address", "node_address"):
@@ -133,8 +159,9 @@ def main() -> None:
         start_router(arguments.lan_address, arguments.node_address),
         start_name_server(),
     ]
-    other_server = http.server.ThreadingHTTPServer((OTHER_WEB_SERVER, 80), OtherWebServer)
-    threading.Thread(target=other_server.serve_forever, daemon=True).start()
+    ProxyServer.node = arguments.node_address
+    for address, handler in ((OTHER_WEB_SERVER, OtherWebServer), (PROXY, ProxyServer)):
+        threading.Thread(target=http.server.ThreadingHTTPServer((address, 80), handler).serve_forever, daemon=True).start()
     front = AcmeFront((arguments.lan_address, 14000), RESOLVER)
     write("root.crt", wait_for_root_certificate(processes))
     front.serve_forever()

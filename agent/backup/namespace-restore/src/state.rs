@@ -78,7 +78,7 @@ impl ClusterObjects {
         match object.key.resource() {
             ("core" | "events.k8s.io", "events") | ("coordination.k8s.io", _) => true,
             SERVICES | ("core", "endpoints") | ("discovery.k8s.io", _) if is_api_service => true,
-            CONFIG_MAPS if name == "kube-root-ca.crt" => true,
+            CONFIG_MAPS if name == "kube-root-ca.crt" || name == "bramble-home-ca.crt" => true,
             QUOTAS if name == MARKER_NAME => true,
             ("core", "endpoints") => self
                 .find(SERVICES, namespace, name)

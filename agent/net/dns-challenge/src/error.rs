@@ -24,7 +24,10 @@ pub enum DnsFailureKind {
     RateLimited,
     /// The provider is unreachable, or has returned an error that no other kind describes.
     ProviderUnavailable,
+    /// The domain's name servers fail, or its records are unusable.
     LookupFailed,
+    /// No resolver has tried to look up the name.
+    ResolverUnreachable,
     /// The provider has accepted the record, but an authoritative server does not return it.
     NotServed,
 }

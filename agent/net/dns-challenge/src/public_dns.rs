@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::join_all;
 use hickory_proto::{
-    op::{DnsResponse, Message},
+    op::{DnsResponse, Message, ResponseCode},
     rr::{Name, Record, RecordType},
 };
 use reqwest::{
@@ -165,7 +165,7 @@ impl PublicDns {
     async fn ask_resolvers(&self, name: &Name, record_type: RecordType) -> Result<Message> {
         let mut query = new_query(name, record_type);
         query.metadata.recursion_desired = true;
-        let mut reason = "no resolver is set".to_owned();
+        let (mut kind, mut reason) = (DnsFailureKind::ResolverUnreachable, "no resolver is set".to_owned());
         for resolver in &self.resolvers {
             let result = match resolver {
                 Resolver::Plain(server) => exchange_with_host(server, &query).await,
@@ -174,13 +174,17 @@ impl PublicDns {
             let host = resolver.host();
             reason = match result {
                 Ok(response) if is_conclusive(&response) => return Ok(response.into_message()),
-                Ok(response) => format!("the resolver {host} answered \"{}\"", response.response_code),
-                Err(error) => {
-                    format!("the resolver {host} is unreachable ({error}); --resolver sets another")
+                _ if kind == DnsFailureKind::LookupFailed => continue,
+                Ok(response) => {
+                    if response.response_code == ResponseCode::ServFail {
+                        kind = DnsFailureKind::LookupFailed;
+                    }
+                    format!("the resolver {host} answered \"{}\"", response.response_code)
                 }
+                Err(error) => format!("the resolver {host} is unreachable ({error})"),
             };
         }
-        Err(DnsFailureKind::LookupFailed.error(format!("cannot look up {}: {reason}", format_name(name))))
+        Err(kind.error(format!("cannot look up {}: {reason}", format_name(name))))
     }
 
     async fn exchange_over_https(&self, url: &Url, query: &Message) -> io::Result<DnsResponse> {

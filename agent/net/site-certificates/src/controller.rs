@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::{ApiClient, ApiError};
+use api_client::{ApiClient, ApiError, ResourceApi};
 use certificate_rules::{
     AcmePolicy, CERTIFICATES_NAMESPACE, CertificateIssuer, CertificatePlan, CertificatePolicy,
     HOME_CA_SECRET, PUBLISHED_NAME, PublishedCertificates, SHARED_SECRET_PREFIX, SecretContents,
@@ -19,9 +19,12 @@ use cluster_settings::{
     settings_api,
 };
 use futures::future::select_all;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube_core::ResourceExt;
+use kube_core::params::ListParams;
 use problem_kinds::{FaultRegistry, ObjectFault, ProblemKind, scale_problem_delay};
 use ring::digest;
+use serde_json::json;
 use store::{Kv, Revision};
 use sys::Backoff;
 use tokio::sync::watch;
@@ -31,9 +34,11 @@ use crate::acme::{AcmeInputs, AcmeProgress, AcmeWorker, read_clock};
 use crate::faults::{describe_storage_error, find_faults};
 use crate::home::{load_or_create_home_ca, renew_home_certificates};
 use crate::published::{PublishedConfigMap, keep_previous_failures};
-use crate::secrets::{EditedSecret, read_contents, system_secret_name};
+use crate::secrets::{CA_ENTRY, EditedSecret, read_contents, system_secret_name};
 
 const SECRET_KEY_PREFIX: &str = "/registry/core/secrets/";
+const NAMESPACE_KEY_PREFIX: &str = "/registry/core/namespaces/";
+const HOME_CA_CONFIG_MAP: &str = "bramble-home-ca.crt";
 /// The leader restores a deleted settings object, or an omitted section, within this time.
 const SETTINGS_RESTORE_DELAY: Duration = Duration::from_secs(5);
 /// The objects of one applied file arrive within this time.
@@ -71,6 +76,10 @@ impl PassDependencies {
         self.store_keys.insert(format!("{SECRET_KEY_PREFIX}{name}"));
     }
 
+    fn add_config_map(&mut self, namespace: &str, name: &str) {
+        self.store_keys.insert(format!("/registry/core/configmaps/{namespace}/{name}"));
+    }
+
     async fn wait_for_change(self, kv: &dyn Kv, revision: Revision) {
         let keys = self.store_keys.iter().map(String::as_str).chain([OBJECT_STORE_KEY]);
         let Ok(mut watches) = keys.map(|key| kv.watch(key, revision)).collect::<Result<Vec<_>, _>>() else {
@@ -89,7 +98,50 @@ impl CertificateController {
     /// The leader runs this future until its term ends.
     pub async fn run(&self) {
         let worker = AcmeWorker::new(self.client.clone(), self.budget_file.clone(), self.sites.clone());
-        tokio::join!(worker.run(), self.reconcile_after_changes(&worker));
+        tokio::join!(
+            worker.run(),
+            self.reconcile_after_changes(&worker),
+            self.publish_home_ca_after_changes()
+        );
+    }
+
+    async fn publish_home_ca_after_changes(&self) {
+        let new_backoff = || Backoff::new(SETTLE_DELAY, MAX_RETRY_DELAY);
+        let mut backoff = new_backoff();
+        loop {
+            let (revision, mut dependencies) = (self.kv.revision(), PassDependencies::default());
+            let result = Box::pin(self.publish_home_ca(&mut dependencies)).await;
+            match &result {
+                Ok(()) => backoff = new_backoff(),
+                Err(error) => tracing::debug!(error = error.user_message(), "cannot publish home CA yet"),
+            }
+            tokio::select! {
+                () = dependencies.wait_for_change(&*self.kv, revision) => {}
+                () = sleep(backoff.next_delay()), if result.is_err() => {}
+            }
+            sleep(SETTLE_DELAY).await;
+        }
+    }
+
+    /// Gives each namespace a ConfigMap with the home CA's certificate. The ConfigMaps stay after the home CA is turned off,
+    /// because sites keep their certificates, and pods that mount a missing ConfigMap do not start.
+    async fn publish_home_ca(&self, dependencies: &mut PassDependencies) -> Result<(), ApiError> {
+        dependencies.add_config_map(CERTIFICATES_NAMESPACE, PUBLISHED_NAME);
+        let published = PublishedConfigMap::read(&self.client).await?.parse();
+        let Some(pem) = published.and_then(|published| published.home_ca) else { return Ok(()) };
+        dependencies.store_keys.insert(NAMESPACE_KEY_PREFIX.to_owned());
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": HOME_CA_CONFIG_MAP}, "data": {CA_ENTRY: pem}});
+        let namespaces =
+            ResourceApi::<Namespace>::all(self.client.clone()).list(&ListParams::default()).await?;
+        let mut result = Ok(());
+        for namespace in namespaces.iter().filter(|namespace| namespace.metadata.deletion_timestamp.is_none())
+        {
+            dependencies.add_config_map(&namespace.name_any(), HOME_CA_CONFIG_MAP);
+            let api = ResourceApi::<ConfigMap>::namespaced(self.client.clone(), &namespace.name_any());
+            // The quota of one namespace must not keep the certificate from the other namespaces.
+            result = result.and(api.apply(HOME_CA_CONFIG_MAP, "bramble-home-ca", &object).await.map(drop));
+        }
+        result
     }
 
     async fn reconcile_after_changes(&self, worker: &AcmeWorker) {
@@ -146,9 +198,7 @@ impl CertificateController {
             }
             return Ok(Some(Vec::new()));
         }
-        dependencies
-            .store_keys
-            .insert(format!("/registry/core/configmaps/{CERTIFICATES_NAMESPACE}/{PUBLISHED_NAME}"));
+        dependencies.add_config_map(CERTIFICATES_NAMESPACE, PUBLISHED_NAME);
         let sites = dependencies.sites.insert(self.sites.clone());
         let Some(plan) = plan_certificates(&policy, &sites.borrow_and_update()) else { return Ok(None) };
         plan.acme.iter().chain(&plan.home).for_each(|wanted| dependencies.add_secret(&wanted.secret));
@@ -271,7 +321,7 @@ impl CertificateController {
 
         // The contents of the Secrets count instead of their versions, because a restore must not end the back-off.
         let mut revision = digest::Context::new(&digest::SHA256);
-        revision.update(serde_json::json!([spec, retry_marker]).to_string().as_bytes());
+        revision.update(json!([spec, retry_marker]).to_string().as_bytes());
         let secret_names =
             [spec.dns.as_ref().map(|dns| &dns.secret_name), spec.external_account_secret_name.as_ref()];
         for name in secret_names {

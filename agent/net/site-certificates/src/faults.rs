@@ -167,13 +167,16 @@ fn choose_remedy(listed: &ListedCertificate, failure: &CertificateFailure, fault
             PhysicalTask::CheckNetwork,
             "Check the connection to the internet, and the URL of the CA's directory",
         ),
-        Cause::CaNotTrusted => Remedy::new()
-            .run(
-                "If the CA is private, set its root certificate",
-                RemedyCommand::new("kube-config certificates enable --directory-ca")
-                    .input(OwnerInput::CertificateFile),
-            )
-            .advise("Otherwise check whether a router or a proxy intercepts HTTPS"),
+        Cause::CaNotTrusted => check_server(
+            "If the CA is public, the nodes' root certificates may be outdated. \
+             Upgrade the cards, or the package ca-certificates on other systems",
+        )
+        .run(
+            "If the CA is private, set its root certificate",
+            RemedyCommand::new("kube-config certificates enable --directory-ca")
+                .input(OwnerInput::CertificateFile),
+        )
+        .advise("Otherwise check whether a router or a proxy intercepts HTTPS"),
         Cause::AccountRefused => correct_settings("Correct the email address or the external account"),
         Cause::Port80Unreachable => retry_after(
             PhysicalTask::ConfigureRouter,
@@ -182,9 +185,13 @@ fn choose_remedy(listed: &ListedCertificate, failure: &CertificateFailure, fault
         )
         .followed_by(correct_settings("If the port cannot be opened, set a DNS provider")),
         Cause::NamePointsElsewhere => check_server(
-            "Set the name's A and AAAA records to your public addresses. \
+            "If a proxy or a tunnel is in front of the cluster, let it forward /.well-known/acme-challenge/ \
+             without a sign-in, and without verifying the cluster's certificate",
+        )
+        .followed_by(check_server(
+            "Without a proxy, set the name's A and AAAA records to your public addresses. \
              Check that the router forwards port 80 to the cluster, and does not answer there itself",
-        ),
+        )),
         Cause::NameNotFound => check_server(
             "Create an A or AAAA record with your public address for the name",
         )
@@ -210,6 +217,13 @@ fn choose_remedy(listed: &ListedCertificate, failure: &CertificateFailure, fault
             check_server("Check that the domain is delegated to the name servers of the DNS provider")
         }
         Cause::DnsLookupFails => check_server("Check the domain's name servers and its DNSSEC records"),
+        Cause::ResolverUnreachable => retry_after(
+            PhysicalTask::ConfigureRouter,
+            "Let the nodes reach the resolvers, which are 1.1.1.1 and 8.8.8.8 on TCP port 443 by default",
+        )
+        .followed_by(correct_settings(
+            "Or choose a resolver that your network allows, with the flag --resolver",
+        )),
         Cause::RateLimited | Cause::BudgetExhausted | Cause::AccountUnknown | Cause::AlreadyReplaced => {
             wait()
         }
@@ -244,6 +258,18 @@ mod tests {
         assert_eq!(find_faults(&outage, &earlier, 1002).len(), 1);
         assert_eq!(find_faults(&outage, &[], 5000)[0].severity(), ProblemSeverity::AtRisk);
         assert_eq!(find_faults(&outage, &[], 100_000)[0].severity(), ProblemSeverity::Down);
+    }
+
+    #[test]
+    fn first_step_of_a_remedy_names_the_likely_cause() {
+        for (cause, text) in [
+            (Cause::NamePointsElsewhere, "tunnel"),
+            (Cause::CaNotTrusted, "outdated"),
+            (Cause::ResolverUnreachable, "1.1.1.1"),
+        ] {
+            let fault = &find_faults(&failing(cause, ""), &[], 1001)[0];
+            assert!(fault.remedy().steps[0].text.contains(text), "{fault:?}");
+        }
     }
 
     #[test]

@@ -1,18 +1,17 @@
 //! Keeps the home CA in its Secret, and signs the certificates that are due.
 
-use api_client::ApiClient;
+use api_client::{ApiClient, ApiError};
 use certificate_rules::{
     CertificateFailure, CertificateFailureCause, CertificatePlan, HOME_CA_SECRET, IssuedCertificate,
-    ListedCertificate, SecretContent, SecretContents, WantedCertificate,
+    ListedCertificate, SecretContent, SecretContents, TlsSecretName, WantedCertificate,
 };
 use home_ca::{HomeCa, HomeCaError};
 
 use crate::chain::ChainWithKey;
 use crate::new_failure;
-use crate::secrets::{EditedSecret, describe_write_error, system_secret_name, write_tls_secret};
+use crate::secrets::{CA_ENTRY, EditedSecret, describe_write_error, system_secret_name, write_tls_secret};
 
-/// The entries differ from the entries of a TLS Secret, so that no site can serve the CA's key.
-const CERTIFICATE_ENTRY: &str = "ca.crt";
+/// Differs from the entry of a TLS Secret, so that no site can serve the CA's key.
 const KEY_ENTRY: &str = "ca.key";
 
 fn describe_ca_error(error: HomeCaError) -> CertificateFailure {
@@ -26,12 +25,12 @@ pub(crate) async fn load_or_create_home_ca(client: &ApiClient) -> Result<HomeCa,
         .map_err(describe_write_error)?;
     if !secret.exists() {
         let ca = HomeCa::create().map_err(describe_ca_error)?;
-        secret.set_entry(CERTIFICATE_ENTRY, ca.certificate_pem().as_bytes());
+        secret.set_entry(CA_ENTRY, ca.certificate_pem().as_bytes());
         secret.set_entry(KEY_ENTRY, ca.key_pem().as_bytes());
         secret.save().await.map_err(describe_write_error)?;
         tracing::info!("created home CA");
     }
-    HomeCa::load(secret.text(CERTIFICATE_ENTRY), secret.text(KEY_ENTRY)).map_err(describe_ca_error)
+    HomeCa::load(secret.text(CA_ENTRY), secret.text(KEY_ENTRY)).map_err(describe_ca_error)
 }
 
 /// Adds the new certificates to `contents`, and lists all certificates of the home CA.
@@ -44,6 +43,11 @@ pub(crate) async fn renew_home_certificates(
     let mut failures = Vec::new();
     if let Ok(ca) = ca {
         let fingerprint = home_ca::fingerprint(ca.certificate_pem()).unwrap_or_default();
+        for wanted in &plan.home {
+            if let Err(error) = correct_ca_entry(client, ca, &fingerprint, &wanted.secret).await {
+                tracing::debug!(secret = %wanted.secret, error = error.user_message(), "cannot add home CA to Secret");
+            }
+        }
         let is_synchronized = sys::is_clock_synchronized() == Some(true);
         for wanted in plan.due_at_home(contents, &fingerprint, sys::unix_now(), is_synchronized) {
             match issue_certificate(client, ca, &fingerprint, wanted).await {
@@ -60,6 +64,20 @@ pub(crate) async fn renew_home_certificates(
     list
 }
 
+/// Earlier releases have written Secrets without the CA's certificate.
+async fn correct_ca_entry(
+    client: &ApiClient,
+    ca: &HomeCa,
+    fingerprint: &str,
+    name: &TlsSecretName,
+) -> Result<(), ApiError> {
+    let mut secret = EditedSecret::read(client, name).await?;
+    if !secret.is_foreign() && secret.chain().issuer == fingerprint {
+        secret.set_entry(CA_ENTRY, ca.certificate_pem().as_bytes());
+    }
+    secret.save().await
+}
+
 async fn issue_certificate(
     client: &ApiClient,
     ca: &HomeCa,
@@ -74,6 +92,6 @@ async fn issue_certificate(
         issuer: fingerprint,
     };
     let issued = chain.verify(&wanted.hosts, now)?;
-    write_tls_secret(client, &wanted.secret, &chain).await?;
+    write_tls_secret(client, &wanted.secret, &chain, Some(ca.certificate_pem())).await?;
     Ok(issued)
 }

@@ -6,15 +6,16 @@ use certificate_rules::{
     MANAGED_LABEL_VALUE, SecretContent, SecretContents, TlsSecretName, WantedCertificate, is_managed_secret,
 };
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use kube_core::ResourceExt;
-use kube_core::params::{DeleteParams, Preconditions};
+use kube_core::params::{DeleteParams, ListParams, Preconditions};
 
 use crate::chain::ChainWithKey;
 use crate::new_failure;
 
 const CHAIN_ENTRY: &str = "tls.crt";
 const KEY_ENTRY: &str = "tls.key";
+pub(crate) const CA_ENTRY: &str = "ca.crt";
 
 pub(crate) fn system_secret_name(name: &str) -> TlsSecretName {
     TlsSecretName::new(CERTIFICATES_NAMESPACE, name)
@@ -37,6 +38,13 @@ impl EditedSecret {
         let mut secret = api.get_opt(&name.name).await?.unwrap_or_default();
         secret.metadata.name = Some(name.name.clone());
         Ok(Self { api, secret, is_changed: false })
+    }
+
+    /// Returns the TLS Secrets that Bramble has created in `kube-system`.
+    pub async fn list_managed(client: &ApiClient) -> Result<Vec<Self>, ApiError> {
+        let api = ResourceApi::<Secret>::namespaced(client.clone(), CERTIFICATES_NAMESPACE);
+        let list = api.list(&ListParams::default().labels(MANAGED_LABEL)).await?;
+        Ok(list.into_iter().map(|secret| Self { api: api.clone(), secret, is_changed: false }).collect())
     }
 
     pub fn exists(&self) -> bool {
@@ -78,18 +86,42 @@ impl EditedSecret {
         self.api.delete(&self.secret.name_any(), &DeleteParams::default().preconditions(preconditions)).await
     }
 
-    fn is_foreign(&self) -> bool {
+    pub fn is_foreign(&self) -> bool {
         self.exists() && !is_managed_secret(self.secret.labels(), self.secret.annotations())
+    }
+
+    pub fn chain(&self) -> ChainWithKey<'_> {
+        let issuer = self.secret.annotations().get(ISSUER_ANNOTATION).map_or("", String::as_str);
+        ChainWithKey { chain_pem: self.entry(CHAIN_ENTRY), key_pem: self.entry(KEY_ENTRY), issuer }
+    }
+
+    pub fn set_chain(
+        &mut self,
+        chain: &ChainWithKey<'_>,
+        home_ca_pem: Option<&str>,
+    ) -> Result<(), CertificateFailure> {
+        if self.is_foreign() {
+            return Err(CertificateFailureCause::ForeignSecret.into());
+        }
+        if let Some(pem) = home_ca_pem {
+            self.set_entry(CA_ENTRY, pem.as_bytes());
+        } else if home_ca::fingerprint(self.text(CA_ENTRY)).is_some_and(|ca| ca == self.chain().issuer) {
+            // The home CA has signed the previous chain, and would not verify the new chain.
+            self.secret.data.get_or_insert_default().remove(CA_ENTRY);
+        }
+        self.secret.type_.get_or_insert_with(|| "kubernetes.io/tls".to_owned());
+        self.secret.labels_mut().insert(MANAGED_LABEL.to_owned(), MANAGED_LABEL_VALUE.to_owned());
+        self.secret.annotations_mut().insert(ISSUER_ANNOTATION.to_owned(), chain.issuer.to_owned());
+        self.set_entry(CHAIN_ENTRY, chain.chain_pem);
+        self.set_entry(KEY_ENTRY, chain.key_pem);
+        Ok(())
     }
 
     pub fn tls_content(&self) -> SecretContent {
         if self.is_foreign() {
             return SecretContent::Foreign;
         }
-        let issuer = self.secret.annotations().get(ISSUER_ANNOTATION).map_or("", String::as_str);
-        let chain =
-            ChainWithKey { chain_pem: self.entry(CHAIN_ENTRY), key_pem: self.entry(KEY_ENTRY), issuer };
-        chain.parse().map_or(SecretContent::Missing, SecretContent::Issued)
+        self.chain().parse().map_or(SecretContent::Missing, SecretContent::Issued)
     }
 }
 
@@ -105,40 +137,15 @@ pub(crate) async fn read_contents(
     Ok(contents)
 }
 
-/// Leaves out the certificates whose Secret cannot be created, because its namespace is being deleted. The deletion can remove
-/// a Secret before its site, and an order would then use up a limit of the CA for nothing.
-pub(crate) async fn select_storable(
-    client: &ApiClient,
-    certificates: &[WantedCertificate],
-    contents: &SecretContents,
-) -> Result<Vec<WantedCertificate>, ApiError> {
-    let namespaces = ResourceApi::<Namespace>::all(client.clone());
-    let is_active = |namespace: Namespace| namespace.metadata.deletion_timestamp.is_none();
-    let mut storable = Vec::new();
-    for wanted in certificates {
-        if contents.get(&wanted.secret) != Some(&SecretContent::Missing)
-            || namespaces.get_opt(&wanted.secret.namespace).await?.is_some_and(is_active)
-        {
-            storable.push(wanted.clone());
-        }
-    }
-    Ok(storable)
-}
-
+/// `home_ca_pem` is the certificate of the home CA if that CA has signed the chain.
 pub(crate) async fn write_tls_secret(
     client: &ApiClient,
     name: &TlsSecretName,
     chain: &ChainWithKey<'_>,
+    home_ca_pem: Option<&str>,
 ) -> Result<(), CertificateFailure> {
     let mut edited = EditedSecret::read(client, name).await.map_err(describe_write_error)?;
-    if edited.is_foreign() {
-        return Err(CertificateFailureCause::ForeignSecret.into());
-    }
-    edited.secret.type_.get_or_insert_with(|| "kubernetes.io/tls".to_owned());
-    edited.secret.labels_mut().insert(MANAGED_LABEL.to_owned(), MANAGED_LABEL_VALUE.to_owned());
-    edited.secret.annotations_mut().insert(ISSUER_ANNOTATION.to_owned(), chain.issuer.to_owned());
-    edited.set_entry(CHAIN_ENTRY, chain.chain_pem);
-    edited.set_entry(KEY_ENTRY, chain.key_pem);
+    edited.set_chain(chain, home_ca_pem)?;
     edited.save().await.map_err(describe_write_error)?;
     tracing::info!(secret = %name, "stored certificate");
     Ok(())
@@ -156,23 +163,26 @@ mod tests {
         let (server, path) = (FakeApiServer::new(), "/api/v1/namespaces/shop/secrets/tls");
         let stored = server.put(path, json!({"metadata": {"name": "tls", "namespace": "shop"}}));
         let chain = ChainWithKey { chain_pem: b"chain", key_pem: b"key", issuer: "" };
-        let result = write_tls_secret(&server.client(), &TlsSecretName::new("shop", "tls"), &chain).await;
+        let result =
+            write_tls_secret(&server.client(), &TlsSecretName::new("shop", "tls"), &chain, None).await;
         assert_eq!(result, Err(CertificateFailureCause::ForeignSecret.into()));
         assert_eq!(server.get(path), Some(stored));
     }
 
     #[tokio::test]
-    async fn certificate_is_storable_only_in_an_active_namespace() {
-        let server = FakeApiServer::new();
-        server.put("/api/v1/namespaces/active", json!({"metadata": {"name": "active"}}));
-        let metadata = json!({"name": "terminating", "deletionTimestamp": "2027-01-01T00:00:00Z"});
-        server.put("/api/v1/namespaces/terminating", json!({"metadata": metadata}));
-        let wanted = ["active", "terminating", "deleted"].map(|namespace| WantedCertificate {
-            secret: TlsSecretName::new(namespace, "tls"),
-            ..Default::default()
-        });
-        let contents = read_contents(&server.client(), &wanted).await.expect("the API answers");
-        let storable = select_storable(&server.client(), &wanted, &contents).await.expect("the API answers");
-        assert_eq!(storable, wanted[..1]);
+    async fn public_certificate_removes_only_the_home_ca_from_the_secret() {
+        let (server, name) = (FakeApiServer::new(), TlsSecretName::new("shop", "tls"));
+        let (client, ca) = (server.client(), home_ca::HomeCa::create().unwrap());
+        let fingerprint = home_ca::fingerprint(ca.certificate_pem()).unwrap();
+        let chain = |issuer| ChainWithKey { chain_pem: b"chain", key_pem: b"key", issuer };
+        let public = ChainWithKey { chain_pem: b"other", ..chain("https://ca.test/") };
+        for (previous_issuer, expected) in [(fingerprint.as_str(), ""), (public.issuer, ca.certificate_pem())]
+        {
+            write_tls_secret(&client, &name, &chain(previous_issuer), Some(ca.certificate_pem()))
+                .await
+                .unwrap();
+            write_tls_secret(&client, &name, &public, None).await.unwrap();
+            assert_eq!(EditedSecret::read(&client, &name).await.unwrap().text(CA_ENTRY), expected);
+        }
     }
 }

@@ -6,7 +6,9 @@ use certificate_rules::CertificateFailureCause;
 use problem_kinds::{PhysicalTask, ProblemKind, ProblemSeverity};
 
 use crate::drills::harness::{Application, DrillCluster, DrillRun, drills};
-use crate::ingress::public_names::internet::{LabInternet, OTHER_WEB_SERVER, ROUTER, rfc2136_options};
+use crate::ingress::public_names::internet::{
+    LabInternet, OTHER_WEB_SERVER, RESOLVER, ROUTER, rfc2136_options,
+};
 use crate::ingress::public_names::sites::{wait_for_failure, wait_until_listed};
 
 /// The problem has to be sent within this time, also on a busy machine.
@@ -22,6 +24,7 @@ drills! {
         wrong_clock => [CertificateNotIssued],
         rate_limit => [CertificateNotIssued],
         token_lacks_permission => [CertificateNotIssued],
+        resolver_is_blocked => [CertificateNotIssued],
     }
 }
 
@@ -144,6 +147,18 @@ fn token_lacks_permission(drill: &mut DrillRun<'_>) {
     publish_with_failure(drill, CertificateFailureCause::DnsTokenRefused);
     drill.can_do(PhysicalTask::CheckServer, |cluster| {
         cluster.run(1, "kube-config certificates enable --token-file - <acme.key");
+    });
+    repair_single_problem(drill);
+}
+
+fn resolver_is_blocked(drill: &mut DrillRun<'_>) {
+    deploy(drill).enable(&rfc2136_options("acme"));
+    let rule = format!("ip saddr {} ip daddr {RESOLVER} reject", drill.cluster.node_address(1));
+    let chain = "add chain router blocked { type filter hook input priority 0; }";
+    drill.cluster.run("lan", &format!("nft '{chain}' && nft add rule router blocked {rule}"));
+    publish_with_failure(drill, CertificateFailureCause::ResolverUnreachable);
+    drill.can_do(PhysicalTask::ConfigureRouter, |cluster| {
+        cluster.run("lan", "nft flush chain router blocked");
     });
     repair_single_problem(drill);
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 use tests::TestCluster;
 
 use self::internet::{DIRECTORY_URL, LabInternet, enable_command};
-use self::sites::{CLUSTER_ISSUER, apply_objects, site, wait_until_listed};
+use self::sites::{CLUSTER_ISSUER, apply_objects, in_namespace, site, wait_until_listed};
 use super::start_web_pod;
 
 const DAY: i64 = 24 * 3600;
@@ -41,6 +41,43 @@ fn site_gets_a_certificate_only_after_consent() {
         internet.read("queries.log").contains("ca.test"),
         "the log can show a request before the consent"
     );
+    check_proxies_and_lagging_ca(internet);
+    check_recreated_namespace(internet);
+}
+
+/// The proxy of `internet.py` leads the CA's requests for these two names to the HTTPS port.
+fn check_proxies_and_lagging_ca(internet: LabInternet<'_>) {
+    let names = ["tunnel", "always-https"];
+    internet.set_fault("lagging", true);
+    apply_objects(internet.cluster, &names.map(|name| site(name, &[])));
+    for name in names {
+        let listed = wait_until_listed(internet.cluster, &format!("{name}.example.test"), |entry| {
+            entry.expires_at.is_some() || entry.failure.is_some()
+        });
+        assert_eq!(listed.failure, None);
+        internet.wait_for_certificate(1, name);
+    }
+    internet.end_fault("lagging");
+    assert!(internet.requests().iter().any(|request| request.step == "certificate" && request.status == 404));
+    internet.assert_orders(&["shop", "tunnel", "always-https"]);
+}
+
+fn check_recreated_namespace(internet: LabInternet<'_>) {
+    let cluster = internet.cluster;
+    let create_site = || {
+        cluster.run(1, "kubectl create namespace blog");
+        apply_objects(cluster, &[in_namespace(site("blog", &[]), "blog")]);
+        cluster.wait_for_success(1, "kubectl -n blog get secret blog-tls");
+        cluster.api::<Secret>().in_namespace("blog").get("blog-tls").data
+    };
+    let first = create_site();
+    let serial = internet.wait_for_certificate(1, "blog");
+    cluster.run(1, "kubectl delete namespace blog");
+    assert!(create_site() == first, "the new namespace has another certificate");
+    internet.assert_orders(&["shop", "tunnel", "always-https", "blog"]);
+
+    cluster.run(1, "kubectl -n blog delete secret blog-tls");
+    internet.wait_for_renewal(1, "blog", &serial);
 }
 
 fn check_nothing_is_sent_without_consent(internet: LabInternet<'_>) {

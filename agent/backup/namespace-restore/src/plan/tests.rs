@@ -112,6 +112,7 @@ fn derived_objects_and_other_namespaces_are_neither_created_nor_deleted() {
         owned("batch/Job/wiki/nightly-1", "CronJob", "nightly"),
         owned("core/PersistentVolumeClaim/wiki/scratch", "Pod", "web-1-a"),
         plain("core/ConfigMap/wiki/kube-root-ca.crt"),
+        plain("core/ConfigMap/wiki/bramble-home-ca.crt"),
         plain("core/Secret/wiki-2/other"),
         RestoreMarker::default().to_quota("wiki"),
     ];

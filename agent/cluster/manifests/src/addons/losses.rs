@@ -41,7 +41,9 @@ impl Addon {
 fn is_created_by_kubernetes(id: &ObjectId) -> bool {
     matches!(
         (id.kind.as_str(), id.name.as_str()),
-        ("Event" | "Endpoints", _) | ("ServiceAccount", "default") | ("ConfigMap", "kube-root-ca.crt")
+        ("Event" | "Endpoints", _)
+            | ("ServiceAccount", "default")
+            | ("ConfigMap", "kube-root-ca.crt" | "bramble-home-ca.crt")
     )
 }
 

@@ -15,6 +15,7 @@ pub(super) enum InjectedBug {
     RestoreForgetsBudgets,
     RetryAfterIsIgnored,
     RenewalInfoIsIgnored,
+    FinalizedOrderIsDropped,
 }
 
 thread_local! {

@@ -207,7 +207,7 @@ impl AcmeMachine {
             && let Some(attempt) = self.record.attempts.last_mut().filter(|attempt| attempt.secret == *secret)
         {
             attempt.order =
-                Some(OpenOrder { url, created_at: running.certificate.at, key: None, counted: None });
+                Some(OpenOrder { url, created_at: running.certificate.at, ..OpenOrder::default() });
         }
     }
 
@@ -224,6 +224,13 @@ impl AcmeMachine {
                 .take()
                 .unwrap_or_else(|| self.record.budgets.spend(running.certificate.clone()));
             order.counted = Some(self.record.budgets.postpone(certificate, self.clock.time(now)));
+        }
+    }
+
+    /// The status `invalid` is final, so the running order is not resumed even if it was finalized.
+    pub fn order_became_invalid(&mut self) {
+        if let Some(order) = self.record.attempts.last_mut().and_then(|attempt| attempt.order.as_mut()) {
+            order.resumed_until = Some(0);
         }
     }
 
@@ -428,12 +435,14 @@ impl AcmeMachine {
             }
             Cause::SecretNotWritten => true,
             Cause::RateLimited => counted.is_some(),
-            _ => false,
+            Cause::CaaForbids | Cause::HostRejected => false,
+            _ => attempt.order.as_mut().is_some_and(|order| order.outlasts_failure(now)),
         };
         if !keeps_order {
             attempt.order = None;
         }
         match failure.cause {
+            _ if keeps_order => attempt.retry.record_failure(failure, running.max_retry_delay.min(HOUR), now),
             Cause::AlreadyReplaced if !attempt.omits_replaces => {
                 // Unless an earlier attempt explains the replacement, a restore has removed it from the record.
                 let is_restored = attempt.retry.attempts == 1
@@ -449,7 +458,7 @@ impl AcmeMachine {
                 attempt.omits_replaces = true;
                 attempt.retry.record_failure(failure, running.max_retry_delay, now);
             }
-            _ if keeps_order || failure.hosts.is_empty() => {
+            _ if failure.hosts.is_empty() => {
                 attempt.retry.record_failure(failure, running.max_retry_delay, now)
             }
             _ => {
@@ -469,9 +478,13 @@ impl AcmeMachine {
     }
 }
 
-/// False if the DNS provider failed before the CA was asked to validate. Of several hosts, only the first host's cause is known.
+/// False if the DNS provider or the resolver failed before the CA was asked to validate. Of several hosts, only the first host's cause is known.
 fn may_be_failed_validation(failure: &CertificateFailure) -> bool {
-    use Cause::{DnsProviderUnreachable, DnsTokenMissing, DnsTokenRefused, DnsZoneNotFound};
-    !matches!(failure.cause, DnsTokenMissing | DnsTokenRefused | DnsZoneNotFound | DnsProviderUnreachable)
-        || failure.hosts.iter().filter(|host| !host.starts_with("*.")).count() > 1
+    use Cause::{
+        DnsProviderUnreachable, DnsTokenMissing, DnsTokenRefused, DnsZoneNotFound, ResolverUnreachable,
+    };
+    !matches!(
+        failure.cause,
+        DnsTokenMissing | DnsTokenRefused | DnsZoneNotFound | DnsProviderUnreachable | ResolverUnreachable
+    ) || failure.hosts.iter().filter(|host| !host.starts_with("*.")).count() > 1
 }

@@ -44,6 +44,8 @@ pub(super) struct OpenOrder {
     pub key: Option<String>,
     /// The certificate's entry in the budgets. It is set together with the key.
     pub counted: Option<CountedRequest>,
+    /// Until this time, a finalized order is resumed after a failure. The first failure sets the time.
+    pub resumed_until: Option<UnixSeconds>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +87,7 @@ impl RetryState {
             | Cause::CaUnreachable
             | Cause::SecretNotWritten
             | Cause::AccountUnknown
+            | Cause::ResolverUnreachable
             | Cause::DnsProviderUnreachable => retry_delay(5, self.attempts, max_delay.min(HOUR)),
             _ => retry_delay(2 * MINUTE, self.attempts, max_delay),
         };
@@ -96,6 +99,18 @@ impl RetryState {
     pub fn end_backoff(&mut self, now: UnixSeconds) {
         self.attempts = self.attempts.min(1);
         self.retry_at = self.failure.as_ref().and_then(|failure| failure.retry_at).unwrap_or(0).max(now);
+    }
+}
+
+impl OpenOrder {
+    /// True during the first hour of a finalized order's failures. A CA can deny an order or a certificate that it has just
+    /// created, and a new order would cost another certificate.
+    pub fn outlasts_failure(&mut self, now: UnixSeconds) -> bool {
+        #[cfg(test)]
+        if super::injected_bugs::InjectedBug::FinalizedOrderIsDropped.is_active() {
+            return false;
+        }
+        self.counted.is_some() && now < *self.resumed_until.get_or_insert(now + HOUR)
     }
 }
 

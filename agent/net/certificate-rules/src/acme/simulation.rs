@@ -4,6 +4,7 @@
 //! 2. Each working host has a valid certificate, unless a fault excuses it.
 //! 3. A leader with a wrong clock orders nothing.
 //! 4. A failing host keeps its certificate until three days before the expiry.
+//! 5. A certificate that a lagging replica of the CA denies is not ordered again.
 
 mod authority;
 mod faults;
@@ -68,6 +69,8 @@ pub struct Simulation {
     checked_hosts: BTreeMap<String, i64>,
     /// The `Retry-After` that the leader has saved for each set of hosts.
     retry_after: BTreeMap<Vec<String>, i64>,
+    /// The time at which a replica has last denied an issued certificate, for each set of hosts.
+    denied_at: BTreeMap<Vec<String>, i64>,
 }
 
 pub fn host_name(label: &str) -> String {
@@ -106,6 +109,7 @@ impl Simulation {
             new_hosts_wait_until: 0,
             checked_hosts: BTreeMap::new(),
             retry_after: BTreeMap::new(),
+            denied_at: BTreeMap::new(),
         }
     }
 
@@ -238,7 +242,7 @@ fn a_seed_always_gives_the_same_simulation() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    let cases: [(_, &[_], _); 11] = [
+    let cases: [(_, &[_], _); 12] = [
         (InjectedBug::BudgetsAreIgnored, &[Fault::DeletedSecret], "invariant 1"),
         (InjectedBug::BudgetsAreIgnored, &[Fault::ChurningHosts], "invariant 1"),
         (InjectedBug::BudgetsAreIgnored, &[Fault::MistypedHost, Fault::ImpatientOwner], "invariant 1"),
@@ -250,6 +254,7 @@ fn injected_bugs_are_detected() {
         (InjectedBug::RenewalInfoIsIgnored, &[Fault::Revocation], "invariant 2"),
         (InjectedBug::DateIsIgnored, &[Fault::WrongClock], "invariant 3"),
         (InjectedBug::FailingHostIsRemovedAtOnce, &[Fault::BrokenHost], "invariant 4"),
+        (InjectedBug::FinalizedOrderIsDropped, &[Fault::LaggingReads], "invariant 5"),
     ];
     for (bug, faults, invariant) in cases {
         let is_detected = |seed: &u64| {

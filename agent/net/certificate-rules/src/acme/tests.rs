@@ -81,6 +81,55 @@ fn crashes_and_failed_writes_cost_one_certificate() {
 }
 
 #[test]
+fn a_lagging_replica_costs_one_certificate_despite_retries_and_a_new_leader() {
+    let mut cluster = cluster_with_site(&["a"], &[]);
+    (cluster.ca.replica_lag, cluster.ca.lags_until) = (40 * MINUTE, i64::MAX);
+    for node in [0, 1, 2, 0, 1, 2] {
+        cluster.start_leader(node);
+        cluster.ask_for_retry();
+        cluster.run_for(5 * MINUTE);
+        assert_eq!(cluster.cause(), Some(Cause::OrderFailed));
+    }
+    cluster.run_for(2 * HOUR);
+    assert_eq!((cluster.ca.orders.len(), cluster.cause()), (1, None));
+}
+
+#[test]
+fn a_certificate_that_the_ca_has_lost_is_ordered_again_after_an_hour() {
+    let mut cluster = cluster_with_site(&["a"], &[]);
+    (cluster.ca.replica_lag, cluster.ca.lags_until) = (DAY, i64::MAX);
+    cluster.run_for(HOUR);
+    assert_eq!(cluster.ca.orders.len(), 1);
+    let step = |cluster: &mut Simulation| {
+        cluster.now += 10 * MINUTE;
+        cluster.machine.directory_checked(Ok(Some(cluster.now)), cluster.clock());
+        match cluster.machine.next_step(
+            &cluster.policy,
+            &cluster.wanted,
+            &cluster.store.secrets,
+            cluster.clock(),
+        ) {
+            AcmeStep::Order(request) => request,
+            _ => panic!("no order is due"),
+        }
+    };
+    let resumed = step(&mut cluster);
+    cluster.machine.order_finished(&resumed.secret, Err(Cause::OrderFailed.into()), cluster.clock());
+    assert_eq!((resumed.url.is_some(), step(&mut cluster).url), (true, None));
+}
+
+#[test]
+fn a_finalized_order_that_is_invalid_is_not_resumed() {
+    let mut cluster = cluster_with_site(&["a"], &[]);
+    (cluster.ca.replica_lag, cluster.ca.lags_until) = (DAY, i64::MAX);
+    cluster.run_for(90);
+    cluster.ca.lags_until = 0;
+    cluster.ca.invalidate(0);
+    cluster.run_for(5 * MINUTE);
+    assert_eq!((cluster.ca.orders.len(), cluster.cause()), (2, None));
+}
+
+#[test]
 fn a_secret_that_keeps_disappearing_is_reported() {
     let mut cluster = cluster_with_site(&["a"], &[]);
     for _ in 0..10 {

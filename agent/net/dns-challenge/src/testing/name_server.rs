@@ -29,6 +29,8 @@ const MAX_UDP_LEN: usize = 512;
 pub(crate) struct ZoneData {
     pub(crate) records: Vec<Record>,
     pub(crate) offers_recursion: bool,
+    /// Answers for names outside of its zones with SERVFAIL, as a resolver does for a broken domain.
+    pub(crate) fails_other_names: bool,
     /// The TTL of new records.
     pub(crate) ttl: u32,
 }
@@ -71,6 +73,7 @@ impl ZoneData {
         let has = |name: &Name, record_type| !self.find(name, record_type).is_empty();
         let names = name_and_parents(&name);
         match names.iter().find(|zone| has(zone, RecordType::NS) || has(zone, RecordType::SOA)) {
+            None if self.fails_other_names => response.metadata.response_code = ResponseCode::ServFail,
             None => response.metadata.response_code = ResponseCode::Refused,
             Some(zone) if !has(zone, RecordType::SOA) => {
                 response.authorities = self.find(zone, RecordType::NS);

@@ -36,13 +36,36 @@ async fn cnames_are_followed_unless_they_come_from_a_wildcard() {
     server.add_cname("_acme-challenge.loop.example.test", "_acme-challenge.loop.example.test");
     let api = MockCloudflare::start(LOCALHOST, &server).await;
     let solver = cloudflare_solver(&api, dns_with_resolver(server.address));
-    assert_eq!(solver.locate("refused.invalid", "own").await.unwrap_err().kind, DnsFailureKind::LookupFailed);
     assert_eq!(present(&solver, "example.test", "own").await.name, "second.delegated.test");
     assert_eq!(present(&solver, "shop.example.test", "own").await.name, "_acme-challenge.shop.example.test");
     assert_eq!(
         solver.locate("loop.example.test", "own").await.unwrap_err().kind,
         DnsFailureKind::LookupFailed
     );
+}
+
+#[tokio::test]
+async fn only_a_failed_lookup_is_blamed_on_the_domain() {
+    use DnsFailureKind::{LookupFailed, ResolverUnreachable};
+    let (refusing, failing) = (start_name_server(0, &[]).await, start_name_server(0, &[]).await);
+    failing.data.lock().fails_other_names = true;
+    let (mut dns, _task) = start_http_resolver(&refusing).await;
+    let [blocked, refusing] = [0, 1].map(|index| dns.resolvers[index].clone());
+    let failing = Resolver::Plain(failing.address.to_string());
+    for (resolvers, kind) in [
+        (vec![blocked.clone()], ResolverUnreachable),
+        (vec![refusing], ResolverUnreachable),
+        (vec![blocked.clone(), failing.clone()], LookupFailed),
+        (vec![failing, blocked], LookupFailed),
+    ] {
+        dns.resolvers = resolvers;
+        let error = dns.follow_cnames(parse_name(CHALLENGE_NAME).unwrap()).await.unwrap_err();
+        assert_eq!(
+            (error.kind, error.message.contains("Server Failure")),
+            (kind, kind == LookupFailed),
+            "{error}"
+        );
+    }
 }
 
 #[tokio::test]

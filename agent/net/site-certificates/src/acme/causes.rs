@@ -38,6 +38,12 @@ pub(super) fn is_rejected_nonce(error: &Error) -> bool {
     matches!(error, Error::Api(problem) if error_type(problem) == "badNonce")
 }
 
+/// Let's Encrypt reads from replicas, which can lack a new account, order, authorization or certificate, or a new status.
+pub(super) fn may_be_replica_lag(error: &Error) -> bool {
+    let Error::Api(problem) = error else { return false };
+    problem.status == Some(404) || matches!(error_type(problem), "accountDoesNotExist" | "orderNotReady")
+}
+
 /// `status` is `None` if the CA has not answered.
 pub(super) fn classify_request_error(
     error: &Error,
@@ -129,7 +135,7 @@ pub(super) fn classify_validation_error(problem: &Problem, challenge: &Challenge
         _ if !is_http => Cause::OrderFailed,
         "connection" | "malformed" if mentions(&["could not resolve", "no such host"]) => Cause::NameNotFound,
         "connection" | "malformed" if mentions(&["while resolving"]) => Cause::DnsLookupFails,
-        // The nodes never redirect a challenge, so another server has answered.
+        // The nodes never redirect a challenge, so another server or a proxy has answered.
         "connection" | "malformed" if mentions(&["https://", " redirect"]) => Cause::NamePointsElsewhere,
         "connection" => Cause::Port80Unreachable,
         "unauthorized" | "incorrectResponse" | "tls" => Cause::NamePointsElsewhere,

@@ -35,21 +35,26 @@ const MAX_RESPONSE_BYTES: usize = 128 * 1024;
 const MAX_RETRY_AFTER_SECONDS: i64 = 7 * 86_400;
 const USER_AGENT: &str = concat!("bramble/", env!("CARGO_PKG_VERSION"), " instant-acme");
 
-/// Repeats a request whose nonce the CA rejects. instant-acme stops after three nonces, which would fail the whole order.
-macro_rules! retry_rejected_nonces {
+/// Repeats a request whose nonce the CA rejects, because instant-acme stops after three nonces. Also repeats a request for
+/// 31 seconds while the CA does not see its own last write.
+macro_rules! repeat_request {
     ($request:expr) => {{
-        let mut remaining_rounds = 8;
+        let (mut remaining_nonce_rounds, mut delay_seconds) = (8, 1);
         loop {
             match $request.await {
-                Err(error) if remaining_rounds > 0 && super::causes::is_rejected_nonce(&error) => {
-                    remaining_rounds -= 1
+                Err(error) if remaining_nonce_rounds > 0 && super::causes::is_rejected_nonce(&error) => {
+                    remaining_nonce_rounds -= 1
+                }
+                Err(error) if delay_seconds <= 16 && super::causes::may_be_replica_lag(&error) => {
+                    tokio::time::sleep(std::time::Duration::from_secs(delay_seconds)).await;
+                    delay_seconds *= 2;
                 }
                 result => break result,
             }
         }
     }};
 }
-pub(super) use retry_rejected_nonces;
+pub(super) use repeat_request;
 
 /// The parts of a response that instant-acme does not pass on.
 #[derive(Clone, Copy, Default)]
@@ -224,7 +229,7 @@ impl<'a> CaConnection<'a> {
                 external_key.as_ref(),
             )
         };
-        retry_rejected_nonces!(create())
+        repeat_request!(create())
             .inspect(|(account, _)| tracing::info!(account = account.id(), "created ACME account"))
             .and_then(|(_, credentials)| Ok(serde_json::to_string(&credentials)?))
             .map_err(|error| self.describe_error(&error, AcmeRequestKind::NewAccount, &[]))

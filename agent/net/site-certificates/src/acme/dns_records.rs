@@ -29,6 +29,7 @@ fn describe_dns_error(error: DnsChallengeError) -> CertificateFailure {
         DnsFailureKind::ClockSkew => Cause::WrongClock,
         DnsFailureKind::RateLimited | DnsFailureKind::ProviderUnavailable => Cause::DnsProviderUnreachable,
         DnsFailureKind::LookupFailed => Cause::DnsLookupFails,
+        DnsFailureKind::ResolverUnreachable => Cause::ResolverUnreachable,
         DnsFailureKind::NotServed => Cause::DnsRecordNotVisible,
     };
     new_failure(cause, &error.message)

@@ -6,6 +6,7 @@ mod dns_records;
 mod http_answers;
 mod order;
 mod record;
+mod saved_copies;
 mod state;
 mod worker;
 

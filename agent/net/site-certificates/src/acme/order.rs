@@ -15,10 +15,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::causes::{AcmeRequestKind, classify_validation_error};
-use super::connection::{CaConnection, parse_certificate_id, retry_rejected_nonces};
+use super::connection::{CaConnection, parse_certificate_id, repeat_request};
 use super::dns_records::{create_dns_solver, publish_dns_record, remove_dns_record};
 use super::http_answers::{HttpAnswer, describe_missing_answer};
 use super::record::AcmeRecordStore;
+use super::saved_copies::save_copy;
 use super::state::{AcmeProgress, read_clock};
 use crate::chain::ChainWithKey;
 use crate::new_failure;
@@ -55,16 +56,30 @@ impl OrderAttempt<'_, '_, '_> {
         // A missing token fails before the CA counts an order.
         let solver = create_dns_solver(self.ca).await?;
         let mut order = Box::pin(self.create_or_resume()).await?;
-        if matches!(order.state().status, OrderStatus::Pending | OrderStatus::Invalid) {
-            Box::pin(self.authorize_hosts(&mut order, solver.as_ref())).await?;
+        let result = Box::pin(self.complete(&mut order, solver.as_ref())).await;
+        if order.state().status == OrderStatus::Invalid {
+            self.store.machine.order_became_invalid();
         }
-        self.poll_while(&mut order, OrderStatus::Pending).await?;
+        result
+    }
+
+    async fn complete(
+        &mut self,
+        order: &mut Order,
+        solver: Option<&Dns01Solver>,
+    ) -> Result<IssuedCertificate, CertificateFailure> {
+        use OrderStatus::{Invalid, Pending, Processing, Ready};
+        if matches!(order.state().status, Pending | Invalid) {
+            Box::pin(self.authorize_hosts(order, solver)).await?;
+        }
+        self.poll_while(order, &[Pending]).await?;
         let key_pem = match order.state().status {
-            OrderStatus::Ready => self.finalize(&mut order).await?,
+            Ready => self.finalize(order).await?,
             _ => self.request.key.clone().unwrap_or_default(),
         };
-        self.poll_while(&mut order, OrderStatus::Processing).await?;
-        let chain_pem = retry_rejected_nonces!(order.certificate())
+        // A replica of the CA can still have an earlier status.
+        self.poll_while(order, &[Pending, Ready, Processing]).await?;
+        let chain_pem = repeat_request!(order.certificate())
             .map_err(|error| self.describe_error(&error))?
             .unwrap_or_default();
         let chain = ChainWithKey {
@@ -80,7 +95,10 @@ impl OrderAttempt<'_, '_, '_> {
             ));
         }
         let issued = chain.verify(&self.request.hosts, sys::unix_now())?;
-        write_tls_secret(self.ca.api, &self.request.secret, &chain).await?;
+        if let Err(failure) = save_copy(self.ca.api, &self.request.secret, &issued.hosts, &chain).await {
+            tracing::warn!(secret = %self.request.secret, error = failure.detail, "cannot save copy of certificate");
+        }
+        write_tls_secret(self.ca.api, &self.request.secret, &chain, None).await?;
         Ok(issued)
     }
 
@@ -96,15 +114,14 @@ impl OrderAttempt<'_, '_, '_> {
         let OrderRequest { secret, hosts, replaces, url, .. } = self.request;
         let account = self.ca.open_account(self.store.machine.account()).await?;
         if let Some(url) = url {
-            return retry_rejected_nonces!(account.order(url.clone()))
-                .map_err(|error| self.describe_error(&error));
+            return repeat_request!(account.order(url.clone())).map_err(|error| self.describe_error(&error));
         }
         let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
         let (new_order, kind) = match replaces.as_deref().and_then(parse_certificate_id) {
             Some(id) => (NewOrder::new(&identifiers).replaces(id), AcmeRequestKind::ReplacingOrder),
             None => (NewOrder::new(&identifiers), AcmeRequestKind::Order),
         };
-        let order = retry_rejected_nonces!(account.new_order(&new_order))
+        let order = repeat_request!(account.new_order(&new_order))
             .map_err(|error| self.ca.describe_error(&error, kind, hosts))?;
         self.store.machine.order_created(secret, order.url().to_owned());
         self.store.save().await.map_err(describe_write_error)?;
@@ -189,7 +206,7 @@ impl OrderAttempt<'_, '_, '_> {
     ) -> Result<(), CertificateFailure> {
         let mut refusal = None;
         if !challenge.is_started {
-            let result = retry_rejected_nonces!(start_validation(order, index, self.challenge_type()));
+            let result = repeat_request!(start_validation(order, index, self.challenge_type()));
             refusal = result.err().map(|error| self.describe_error(&error));
         }
         if let Some(failure) =
@@ -217,17 +234,21 @@ impl OrderAttempt<'_, '_, '_> {
         order: &mut Order,
         index: usize,
     ) -> Result<(String, HostAuthorization), CertificateFailure> {
-        retry_rejected_nonces!(fetch_authorization(order, index, self.challenge_type()))
+        repeat_request!(fetch_authorization(order, index, self.challenge_type()))
             .map_err(|error| self.describe_error(&error))
     }
 
-    async fn poll_while(&self, order: &mut Order, status: OrderStatus) -> Result<(), CertificateFailure> {
+    async fn poll_while(
+        &self,
+        order: &mut Order,
+        statuses: &[OrderStatus],
+    ) -> Result<(), CertificateFailure> {
         let (mut timer, mut is_first_poll) = (PollTimer::new(), true);
-        while order.state().status == status {
+        while statuses.contains(&order.state().status) {
             if !std::mem::take(&mut is_first_poll) {
                 timer.wait(self.ca).await?;
             }
-            retry_rejected_nonces!(order.refresh()).map_err(|error| self.describe_error(&error))?;
+            repeat_request!(order.refresh()).map_err(|error| self.describe_error(&error))?;
         }
         Ok(())
     }
@@ -238,7 +259,7 @@ impl OrderAttempt<'_, '_, '_> {
             .map_err(|error| new_failure(Cause::OrderFailed, &error.to_string()))?;
         self.store.machine.order_finalizing(&self.request.secret, key_pem.clone(), read_clock());
         self.store.save().await.map_err(describe_write_error)?;
-        retry_rejected_nonces!(order.finalize_csr(&csr)).map_err(|error| self.describe_error(&error))?;
+        repeat_request!(order.finalize_csr(&csr)).map_err(|error| self.describe_error(&error))?;
         Ok(key_pem)
     }
 }

@@ -15,8 +15,9 @@ use super::connection::CaConnection;
 use super::dns_records::remove_remaining_dns_records;
 use super::order::OrderAttempt;
 use super::record::AcmeRecordStore;
+use super::saved_copies::restore_and_select_storable;
 use super::state::{AcmeInputs, AcmeProgress, read_clock};
-use crate::secrets::{read_contents, select_storable};
+use crate::secrets::read_contents;
 
 const STORAGE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -74,8 +75,14 @@ impl AcmeWorker {
                 break;
             };
             // The inputs can still lack the certificate that the previous step has stored.
-            let contents = read_contents(&self.client, &inputs.wanted).await?;
-            let wanted = select_storable(&self.client, &inputs.wanted, &contents).await?;
+            let mut contents = read_contents(&self.client, &inputs.wanted).await?;
+            let wanted = restore_and_select_storable(
+                &self.client,
+                spec.directory_url(),
+                &inputs.wanted,
+                &mut contents,
+            )
+            .await?;
             let step = store.machine.next_step(&inputs.policy, &wanted, &contents, read_clock());
             self.progress.send_modify(|progress| progress.is_idle = matches!(step, AcmeStep::Wait(_)));
             store.save().await?;

@@ -20,6 +20,9 @@ pub struct SimulatedCa {
     pub forgives_until: i64,
     /// Certificates from before this time are revoked five days later.
     pub incident_at: i64,
+    /// Until `lags_until`, a certificate is not found for this many seconds after its issue.
+    pub replica_lag: i64,
+    pub lags_until: i64,
     pub deleted_accounts: usize,
     pub accounts: usize,
     pub issued: Vec<IssuedCertificate>,
@@ -34,7 +37,7 @@ pub struct SimulatedCa {
 
 pub struct SimulatedOrder {
     pub request: OrderRequest,
-    created_at: i64,
+    pub created_at: i64,
     state: OrderState,
 }
 
@@ -136,6 +139,18 @@ impl SimulatedCa {
 
     pub fn is_finalized(&self, index: usize) -> bool {
         matches!(self.orders[index].state, OrderState::Valid { .. })
+    }
+
+    pub fn invalidate(&mut self, index: usize) {
+        self.orders[index].state = OrderState::Invalid;
+    }
+
+    pub fn is_invalid(&self, index: usize) -> bool {
+        matches!(self.orders[index].state, OrderState::Invalid)
+    }
+
+    pub fn is_missing_in_replica(&self, certificate: &IssuedCertificate, now: i64) -> bool {
+        now < self.lags_until && now < certificate.not_before + HOUR + self.replica_lag
     }
 
     pub fn validate(

@@ -28,10 +28,11 @@ pub enum Fault {
     ForeignRateLimit,
     DeletedAccount,
     Revocation,
+    LaggingReads,
 }
 
 impl Fault {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Outage,
         Self::LeaderChange,
         Self::CrashLoop,
@@ -48,6 +49,7 @@ impl Fault {
         Self::ForeignRateLimit,
         Self::DeletedAccount,
         Self::Revocation,
+        Self::LaggingReads,
     ];
 }
 
@@ -106,7 +108,13 @@ impl Simulation {
                 self.set_site("preview", &[]);
             }
             Fault::ForeignRateLimit => self.ca.limited_until = self.excuse_all(end),
-            Fault::DeletedAccount => self.ca.deleted_accounts = self.ca.accounts,
+            Fault::DeletedAccount => {
+                self.ca.deleted_accounts = self.ca.accounts;
+                self.denied_at.clear();
+            }
+            Fault::LaggingReads => {
+                (self.ca.replica_lag, self.ca.lags_until) = (self.rng.random_range(MINUTE..30 * MINUTE), end);
+            }
             Fault::Revocation if self.ca.has_renewal_info => self.ca.incident_at = self.now,
             Fault::Revocation => {}
         }
@@ -125,6 +133,7 @@ impl Simulation {
             }
             self.store = backup.clone();
             self.retry_after.clear();
+            self.denied_at.clear();
             self.is_only_member = true;
             self.start_leader(self.leader);
             let pause = self.rng.random_range(MINUTE..4 * HOUR);

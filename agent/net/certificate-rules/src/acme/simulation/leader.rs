@@ -100,6 +100,12 @@ impl Simulation {
         let order = match &request.url {
             Some(url) => url.parse().unwrap(),
             None => {
+                let denied_at = self.denied_at.remove(&request.hosts).unwrap_or(0);
+                assert!(
+                    self.now - denied_at > HOUR / 2,
+                    "invariant 5: another order for {:?}",
+                    request.hosts
+                );
                 let order = self.ca.create_order(request, self.now)?;
                 self.transmit()?;
                 self.machine.order_created(&request.secret, order.to_string());
@@ -110,7 +116,12 @@ impl Simulation {
         self.now += self.rng.random_range(1..60);
         let is_broken = |host: &str| self.broken_until.get(host).is_some_and(|until| self.now < *until);
         let validation = self.ca.validate(order, is_broken, self.now);
-        self.transmit().and(validation)?;
+        self.transmit()?;
+        if self.ca.is_invalid(order) {
+            self.machine.order_became_invalid();
+            self.denied_at.remove(&request.hosts);
+        }
+        validation?;
         let key = request.key.clone().unwrap_or_else(|| self.now.to_string());
         if !self.ca.is_finalized(order) {
             self.machine.order_finalizing(&request.secret, key.clone(), self.clock());
@@ -119,6 +130,14 @@ impl Simulation {
         self.transmit()?;
         let issued = self.ca.finalize(order, key, self.lifetime(), self.now)?;
         self.transmit()?;
+        if self.ca.is_missing_in_replica(&issued, self.now) {
+            // An order is given up after three days in any case.
+            if self.now - self.ca.orders[order].created_at < 2 * DAY {
+                self.denied_at.insert(request.hosts.clone(), self.now);
+            }
+            return Err(Interruption::Failure(Cause::OrderFailed.into()));
+        }
+        self.denied_at.remove(&request.hosts);
         self.maybe_crash()?;
         if self.now < self.crash_loop_until {
             return Err(Interruption::Crash);
