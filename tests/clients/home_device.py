@@ -75,7 +75,7 @@ def hold(own_address: str, host: str) -> None:
         with contextlib.suppress(TimeoutError):
             packet, sender = udp.recvfrom(9000)
             if name in packet and not packet[2] & 0x80:
-                udp.sendto(response, MDNS_GROUP if sender[1] == MDNS_GROUP[1] else sender)
+                udp.sendto(packet[:2] + response[2:], MDNS_GROUP if sender[1] == MDNS_GROUP[1] else sender)
 
 
 def print_pages(resolver_rules: list[str], urls: list[str]) -> None:

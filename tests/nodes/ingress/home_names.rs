@@ -139,7 +139,7 @@ fn name_of_a_site_follows_the_cluster_address_and_gives_way_to_other_machines() 
     let (device, node1, node2) = (lan_address(cluster), cluster.node_address(1), cluster.node_address(2));
     on_device(&format!(
         "/usr/sbin/dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --pid-file= --bind-interfaces --listen-address={device} \
-         --local=/local/ --host-record=proxied.local,entered.pi.local,{device}"
+         --local=/local/ --host-record=proxied.local,entered.pi.local,{device} --host-record=nas.local,192.0.2.9,2001:db8::9"
     ));
     let rules = ["shopping", "proxied", "node2", "wiki.pi", "entered.pi"]
         .map(|name| format!("--rule {name}.local/=web:80"));
@@ -159,6 +159,7 @@ fn name_of_a_site_follows_the_cluster_address_and_gives_way_to_other_machines() 
     };
     in_cluster_dns("shopping.local", &cluster_address);
     in_cluster_dns("proxied.local", &device);
+    in_cluster_dns("nas.local AAAA", "2001:db8::9");
     check_real_resolvers(cluster, &cluster_address);
 
     on_device(&format!("touch hold; setsid -f $device hold {device} shopping.local > hold.log 2>&1"));

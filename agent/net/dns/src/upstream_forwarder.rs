@@ -196,16 +196,20 @@ impl ServerSelector {
     /// Asks the servers, and for a name such as `printer.local` also the machines of the LAN. The servers come first, because
     /// some networks use that domain for their own records.
     async fn look_up(&self, query: &DnsQuery, stub_servers: Option<Arc<[SocketAddr]>>) -> LookupResult {
-        let unicast = self.ask_one_after_another(query, stub_servers).shared();
         let Some((own_address, name)) = self.multicast_address.zip(query.name().filter(is_multicast_name))
         else {
-            return unicast.await;
+            return self.ask_one_after_another(query, stub_servers).await;
         };
-        if let Ok(Ok(response)) = timeout(NEXT_SERVER_DELAY, unicast.clone()).await
-            && response.code == ResponseCode::NoError
-            && response.has_answers()
+        // The IPv4 address decides for all types. Otherwise each query for AAAA would wait for the multicast.
+        let address_query = address_query(&name).ok_or(ForwardError::NoResponse)?;
+        let unicast = self.ask_one_after_another(query, stub_servers.clone()).shared();
+        let unicast_address = match query.query_type() {
+            RecordType::A => unicast.clone(),
+            _ => self.ask_one_after_another(&address_query, stub_servers).shared(),
+        };
+        if matches!(timeout(NEXT_SERVER_DELAY, unicast_address).await, Ok(Ok(response)) if response.has_answers())
         {
-            return Ok(response);
+            return unicast.await;
         }
         let _permit = self.multicast_permits.try_acquire().map_err(|_| ForwardError::NoResponse)?;
         let addresses = look_up_by_multicast(own_address, &name).await.unwrap_or_default();
@@ -302,8 +306,7 @@ pub async fn probe_upstream_servers(
 
 /// Returns the addresses from the first server that answers, or `None` if no server answers.
 pub async fn look_up_ipv4_addresses(servers: &[SocketAddr], host: &str) -> Option<Vec<Ipv4Addr>> {
-    let question = Query::query(Name::from_ascii(host).ok()?, RecordType::A).to_bytes().ok()?;
-    let query = DnsQuery { id: 0, flags: 0, question, edns: None };
+    let query = address_query(&Name::from_ascii(host).ok()?)?;
     for server in servers {
         if let Ok(Ok(response)) = timeout(SERVER_TIMEOUT, query_server_once(*server, &query, false)).await
             && !is_error_response(&response)
@@ -319,6 +322,15 @@ pub async fn look_up_ipv4_addresses(servers: &[SocketAddr], host: &str) -> Optio
         }
     }
     None
+}
+
+fn address_query(name: &Name) -> Option<DnsQuery> {
+    Some(DnsQuery {
+        id: 0,
+        flags: 0,
+        question: Query::query(name.clone(), RecordType::A).to_bytes().ok()?,
+        edns: None,
+    })
 }
 
 fn is_error_response(response: &EncodedResponse) -> bool {
