@@ -45,10 +45,33 @@ fn pods_of_each_namespace_get_the_current_home_ca() {
     cluster.wait_for_success(1, "kubectl -n full get configmap bramble-home-ca.crt");
     assert_eq!(cluster.api::<ConfigMap>().in_namespace("kube-public").get("bramble-home-ca.crt"), untouched);
 
+    check_cost_of_one_more_site(cluster);
+
     cluster.run(1, "kubectl -n kube-system delete secret bramble-home-ca");
     let second_ca = cluster.wait_until("the cluster has another home CA", |cluster| {
         Some(cluster.run(1, "kube-config certificates home-ca --print")).filter(|ca| *ca != first_ca)
     });
     wait_for_ca(READ_SECRET, &second_ca);
     wait_for_ca(READ_MOUNT, &second_ca);
+}
+
+/// A new site must not make the leader read the Secrets of the other sites.
+fn check_cost_of_one_more_site(cluster: &TestCluster) {
+    const SITES: usize = 40;
+    let add_sites = |names: Vec<String>| {
+        let sites = names.iter().map(|name| {
+            format!("{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}}}, spec: {{rules: [{{host: {name}.lan}}], tls: [{{hosts: [{name}.lan], secretName: {name}}}]}}}}")
+        });
+        apply_manifest(cluster, &Vec::from_iter(sites).join("\n---\n"));
+        // The list is published at the end of a pass.
+        for name in [&names[0], &names[names.len() - 1]] {
+            cluster.wait_for_success(1, &format!("kube-config certificates | grep -w {name}.lan"));
+        }
+        let count = r#"kubectl get --raw /metrics | awk '/^apiserver_request_total.*resource="secrets".*verb="GET"/ {n += $2} END {print n}'"#;
+        cluster.run(1, count).trim().parse::<usize>().expect("the leader has read Secrets")
+    };
+    add_sites((0..SITES).map(|number| format!("site{number}")).collect());
+    let before = add_sites(vec!["first".to_owned()]);
+    let reads = add_sites(vec!["second".to_owned()]) - before;
+    assert!(reads < SITES / 2, "{reads} reads");
 }

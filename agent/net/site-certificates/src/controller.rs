@@ -10,8 +10,8 @@ use std::time::Duration;
 use api_client::{ApiClient, ApiError, ResourceApi};
 use certificate_rules::{
     AcmePolicy, CERTIFICATES_NAMESPACE, CertificateIssuer, CertificatePlan, CertificatePolicy,
-    HOME_CA_SECRET, PUBLISHED_NAME, PublishedCertificates, SHARED_SECRET_PREFIX, SecretContents,
-    SharedCertificate, SiteSnapshot, TlsSecretName, plan_certificates,
+    HOME_CA_SECRET, PUBLISHED_NAME, PublishedCertificates, SHARED_SECRET_PREFIX, SecretContent,
+    SecretContents, SharedCertificate, SiteSnapshot, TlsSecretName, plan_certificates,
 };
 use cluster::members::ClusterMember;
 use cluster_settings::{
@@ -34,9 +34,9 @@ use crate::acme::{AcmeInputs, AcmeProgress, AcmeWorker, read_clock};
 use crate::faults::{describe_storage_error, find_faults};
 use crate::home::{load_or_create_home_ca, renew_home_certificates};
 use crate::published::{PublishedConfigMap, keep_previous_failures};
-use crate::secrets::{CA_ENTRY, EditedSecret, read_contents, system_secret_name};
+use crate::secret_cache::{SecretCache, secret_names, secret_store_key};
+use crate::secrets::{CA_ENTRY, EditedSecret, system_secret_name};
 
-const SECRET_KEY_PREFIX: &str = "/registry/core/secrets/";
 const NAMESPACE_KEY_PREFIX: &str = "/registry/core/namespaces/";
 const HOME_CA_CONFIG_MAP: &str = "bramble-home-ca.crt";
 /// The leader restores a deleted settings object, or an omitted section, within this time.
@@ -73,7 +73,7 @@ struct PassDependencies {
 
 impl PassDependencies {
     fn add_secret(&mut self, name: &TlsSecretName) {
-        self.store_keys.insert(format!("{SECRET_KEY_PREFIX}{name}"));
+        self.store_keys.insert(secret_store_key(name));
     }
 
     fn add_config_map(&mut self, namespace: &str, name: &str) {
@@ -97,7 +97,12 @@ impl PassDependencies {
 impl CertificateController {
     /// The leader runs this future until its term ends.
     pub async fn run(&self) {
-        let worker = AcmeWorker::new(self.client.clone(), self.budget_file.clone(), self.sites.clone());
+        let worker = AcmeWorker::new(
+            self.client.clone(),
+            SecretCache::new(self.kv.clone()),
+            self.budget_file.clone(),
+            self.sites.clone(),
+        );
         tokio::join!(
             worker.run(),
             self.reconcile_after_changes(&worker),
@@ -133,10 +138,16 @@ impl CertificateController {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": HOME_CA_CONFIG_MAP}, "data": {CA_ENTRY: pem}});
         let namespaces =
             ResourceApi::<Namespace>::all(self.client.clone()).list(&ListParams::default()).await?;
+        let params = ListParams::default().fields(&format!("metadata.name={HOME_CA_CONFIG_MAP}"));
+        let mut current = ResourceApi::<ConfigMap>::all(self.client.clone()).list(&params).await?.items;
+        current.retain(|map| map.data.as_ref().and_then(|data| data.get(CA_ENTRY)) == Some(&pem));
         let mut result = Ok(());
         for namespace in namespaces.iter().filter(|namespace| namespace.metadata.deletion_timestamp.is_none())
         {
             dependencies.add_config_map(&namespace.name_any(), HOME_CA_CONFIG_MAP);
+            if current.iter().any(|map| map.metadata.namespace == namespace.metadata.name) {
+                continue;
+            }
             let api = ResourceApi::<ConfigMap>::namespaced(self.client.clone(), &namespace.name_any());
             // The quota of one namespace must not keep the certificate from the other namespaces.
             result = result.and(api.apply(HOME_CA_CONFIG_MAP, "bramble-home-ca", &object).await.map(drop));
@@ -203,7 +214,7 @@ impl CertificateController {
         let Some(plan) = plan_certificates(&policy, &sites.borrow_and_update()) else { return Ok(None) };
         plan.acme.iter().chain(&plan.home).for_each(|wanted| dependencies.add_secret(&wanted.secret));
 
-        let mut contents = read_contents(client, &plan.acme).await?;
+        let mut contents = worker.secrets.read_contents(client, &secret_names(&plan.acme)).await?;
         if let Some((spec, policy)) = acme_spec.zip(policy.acme.clone()) {
             worker.set_inputs(AcmeInputs {
                 spec,
@@ -215,9 +226,10 @@ impl CertificateController {
         let mut published = PublishedCertificates::default();
         if policy.home_ca {
             dependencies.add_secret(&system_secret_name(HOME_CA_SECRET));
-            contents.extend(read_contents(client, &plan.home).await?);
+            contents.extend(worker.secrets.read_contents(client, &secret_names(&plan.home)).await?);
             let ca = load_or_create_home_ca(client).await;
-            published.certificates = renew_home_certificates(client, &ca, &plan, &mut contents).await;
+            published.certificates =
+                renew_home_certificates(client, &worker.secrets, &ca, &plan, &mut contents).await;
             published.home_ca = ca.map(|ca| ca.certificate_pem().to_owned()).ok().or(previous.home_ca);
         }
         published.shared = self.list_shared(previous.shared, &policy, &plan, &mut contents).await?;
@@ -241,24 +253,31 @@ impl CertificateController {
         published.certificates.extend(plan.unmanaged);
         faults.extend(find_faults(&published.certificates, previous_faults, sys::unix_now()));
         config_map.write(&published).await?;
-        self.delete_expired_secrets(&contents, &published.shared).await?;
+        self.delete_expired_secrets(&worker.secrets, &contents, &published.shared).await?;
         Ok(Some(faults))
     }
 
     /// An unused shared certificate stays until it expires, so that a site that returns needs no new order.
     async fn delete_expired_secrets(
         &self,
+        secrets: &SecretCache,
         planned: &SecretContents,
         served: &[SharedCertificate],
     ) -> Result<(), ApiError> {
-        let prefix = format!("{SECRET_KEY_PREFIX}{}", system_secret_name(SHARED_SECRET_PREFIX));
-        for record in self.kv.list(&prefix, None, 0).records {
-            let name = system_secret_name(record.key.rsplit('/').next().unwrap_or_default());
-            if planned.contains_key(&name) || served.iter().any(|shared| shared.secret_name == name.name) {
-                continue;
-            }
-            let secret = EditedSecret::read(&self.client, &name).await?;
-            if secret.tls_content().certificate().is_some_and(|issued| issued.not_after < sys::unix_now()) {
+        let prefix = secret_store_key(&system_secret_name(SHARED_SECRET_PREFIX));
+        let records = self.kv.list(&prefix, None, 0).records;
+        let names = records.iter().filter_map(|record| record.key.rsplit('/').next());
+        let unused = names.filter(|name| served.iter().all(|shared| shared.secret_name != *name));
+        let unused =
+            Vec::from_iter(unused.map(system_secret_name).filter(|name| !planned.contains_key(name)));
+        let is_expired = |content: &SecretContent| {
+            content.certificate().is_some_and(|issued| issued.not_after < sys::unix_now())
+        };
+        for (name, _) in
+            secrets.read_contents(&self.client, &unused).await?.iter().filter(|entry| is_expired(entry.1))
+        {
+            let secret = EditedSecret::read(&self.client, name).await?;
+            if is_expired(&secret.tls_content()) {
                 secret.delete().await?;
             }
         }

@@ -9,6 +9,7 @@ use home_ca::{HomeCa, HomeCaError};
 
 use crate::chain::ChainWithKey;
 use crate::new_failure;
+use crate::secret_cache::SecretCache;
 use crate::secrets::{CA_ENTRY, EditedSecret, describe_write_error, system_secret_name, write_tls_secret};
 
 /// Differs from the entry of a TLS Secret, so that no site can serve the CA's key.
@@ -36,6 +37,7 @@ pub(crate) async fn load_or_create_home_ca(client: &ApiClient) -> Result<HomeCa,
 /// Adds the new certificates to `contents`, and lists all certificates of the home CA.
 pub(crate) async fn renew_home_certificates(
     client: &ApiClient,
+    secrets: &SecretCache,
     ca: &Result<HomeCa, CertificateFailure>,
     plan: &CertificatePlan,
     contents: &mut SecretContents,
@@ -43,8 +45,8 @@ pub(crate) async fn renew_home_certificates(
     let mut failures = Vec::new();
     if let Ok(ca) = ca {
         let fingerprint = home_ca::fingerprint(ca.certificate_pem()).unwrap_or_default();
-        for wanted in &plan.home {
-            if let Err(error) = correct_ca_entry(client, ca, &fingerprint, &wanted.secret).await {
+        for wanted in plan.home.iter().filter(|wanted| secrets.lacks_ca_entry(&wanted.secret, &fingerprint)) {
+            if let Err(error) = add_ca_entry(client, ca, &fingerprint, &wanted.secret).await {
                 tracing::debug!(secret = %wanted.secret, error = error.user_message(), "cannot add home CA to Secret");
             }
         }
@@ -65,14 +67,14 @@ pub(crate) async fn renew_home_certificates(
 }
 
 /// Earlier releases have written Secrets without the CA's certificate.
-async fn correct_ca_entry(
+async fn add_ca_entry(
     client: &ApiClient,
     ca: &HomeCa,
     fingerprint: &str,
     name: &TlsSecretName,
 ) -> Result<(), ApiError> {
     let mut secret = EditedSecret::read(client, name).await?;
-    if !secret.is_foreign() && secret.chain().issuer == fingerprint {
+    if !secret.is_foreign() && secret.chain().issuer == fingerprint && secret.entry(CA_ENTRY).is_empty() {
         secret.set_entry(CA_ENTRY, ca.certificate_pem().as_bytes());
     }
     secret.save().await

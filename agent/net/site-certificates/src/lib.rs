@@ -9,6 +9,7 @@ mod controller;
 mod faults;
 mod home;
 mod published;
+mod secret_cache;
 mod secrets;
 
 use certificate_rules::{CertificateFailure, CertificateFailureCause};

@@ -3,7 +3,7 @@
 use api_client::{ApiClient, ApiError, ResourceApi};
 use certificate_rules::{
     CERTIFICATES_NAMESPACE, CertificateFailure, CertificateFailureCause, ISSUER_ANNOTATION, MANAGED_LABEL,
-    MANAGED_LABEL_VALUE, SecretContent, SecretContents, TlsSecretName, WantedCertificate, is_managed_secret,
+    MANAGED_LABEL_VALUE, SecretContent, TlsSecretName, is_managed_secret,
 };
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -103,11 +103,12 @@ impl EditedSecret {
         if self.is_foreign() {
             return Err(CertificateFailureCause::ForeignSecret.into());
         }
-        if let Some(pem) = home_ca_pem {
-            self.set_entry(CA_ENTRY, pem.as_bytes());
-        } else if home_ca::fingerprint(self.text(CA_ENTRY)).is_some_and(|ca| ca == self.chain().issuer) {
-            // The home CA has signed the previous chain, and would not verify the new chain.
+        // Another `ca.crt` is the owner's, for example the CA of client certificates.
+        if home_ca::fingerprint(self.text(CA_ENTRY)).is_some_and(|ca| ca == self.chain().issuer) {
             self.secret.data.get_or_insert_default().remove(CA_ENTRY);
+        }
+        if let Some(pem) = home_ca_pem.filter(|_| self.entry(CA_ENTRY).is_empty()) {
+            self.set_entry(CA_ENTRY, pem.as_bytes());
         }
         self.secret.type_.get_or_insert_with(|| "kubernetes.io/tls".to_owned());
         self.secret.labels_mut().insert(MANAGED_LABEL.to_owned(), MANAGED_LABEL_VALUE.to_owned());
@@ -123,18 +124,6 @@ impl EditedSecret {
         }
         self.chain().parse().map_or(SecretContent::Missing, SecretContent::Issued)
     }
-}
-
-pub(crate) async fn read_contents(
-    client: &ApiClient,
-    certificates: &[WantedCertificate],
-) -> Result<SecretContents, ApiError> {
-    let mut contents = SecretContents::new();
-    for wanted in certificates {
-        let content = EditedSecret::read(client, &wanted.secret).await?.tls_content();
-        contents.insert(wanted.secret.clone(), content);
-    }
-    Ok(contents)
 }
 
 /// `home_ca_pem` is the certificate of the home CA if that CA has signed the chain.
@@ -167,6 +156,16 @@ mod tests {
             write_tls_secret(&server.client(), &TlsSecretName::new("shop", "tls"), &chain, None).await;
         assert_eq!(result, Err(CertificateFailureCause::ForeignSecret.into()));
         assert_eq!(server.get(path), Some(stored));
+    }
+
+    #[tokio::test]
+    async fn renewal_keeps_the_ca_that_the_owner_has_added() {
+        let (server, name) = (FakeApiServer::new(), TlsSecretName::new("shop", "tls"));
+        let chain = |chain_pem| ChainWithKey { chain_pem, key_pem: b"key", issuer: "home" };
+        write_tls_secret(&server.client(), &name, &chain(b"first"), Some("CA of clients")).await.unwrap();
+        write_tls_secret(&server.client(), &name, &chain(b"second"), Some("home CA")).await.unwrap();
+        let secret = EditedSecret::read(&server.client(), &name).await.unwrap();
+        assert_eq!([secret.text(CHAIN_ENTRY), secret.text(CA_ENTRY)], ["second", "CA of clients"]);
     }
 
     #[tokio::test]

@@ -101,13 +101,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::secrets::read_contents;
 
     const DIRECTORY: &str = "https://ca.test/";
 
     fn wanted(namespace: &str, hosts: &[&str]) -> WantedCertificate {
         let hosts = hosts.iter().map(ToString::to_string).collect();
         WantedCertificate { secret: TlsSecretName::new(namespace, "tls"), hosts, sites: Vec::new() }
+    }
+
+    async fn read_contents(
+        client: &ApiClient,
+        sites: &[WantedCertificate],
+    ) -> Result<SecretContents, ApiError> {
+        let mut contents = SecretContents::new();
+        for site in sites {
+            contents
+                .insert(site.secret.clone(), EditedSecret::read(client, &site.secret).await?.tls_content());
+        }
+        Ok(contents)
     }
 
     fn create_namespace(server: &FakeApiServer, name: &str) {

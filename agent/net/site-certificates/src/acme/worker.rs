@@ -17,12 +17,13 @@ use super::order::OrderAttempt;
 use super::record::AcmeRecordStore;
 use super::saved_copies::restore_and_select_storable;
 use super::state::{AcmeInputs, AcmeProgress, read_clock};
-use crate::secrets::read_contents;
+use crate::secret_cache::{SecretCache, secret_names};
 
 const STORAGE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 pub(crate) struct AcmeWorker {
     client: ApiClient,
+    pub secrets: SecretCache,
     budget_file: PathBuf,
     sites: watch::Receiver<SiteSnapshot>,
     /// `None` while nothing may be sent.
@@ -31,9 +32,15 @@ pub(crate) struct AcmeWorker {
 }
 
 impl AcmeWorker {
-    pub fn new(client: ApiClient, budget_file: PathBuf, sites: watch::Receiver<SiteSnapshot>) -> Self {
+    pub fn new(
+        client: ApiClient,
+        secrets: SecretCache,
+        budget_file: PathBuf,
+        sites: watch::Receiver<SiteSnapshot>,
+    ) -> Self {
         Self {
             client,
+            secrets,
             budget_file,
             sites,
             inputs: watch::Sender::default(),
@@ -75,7 +82,8 @@ impl AcmeWorker {
                 break;
             };
             // The inputs can still lack the certificate that the previous step has stored.
-            let mut contents = read_contents(&self.client, &inputs.wanted).await?;
+            let mut contents =
+                self.secrets.read_contents(&self.client, &secret_names(&inputs.wanted)).await?;
             let wanted = restore_and_select_storable(
                 &self.client,
                 spec.directory_url(),
