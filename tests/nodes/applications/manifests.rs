@@ -77,13 +77,6 @@ fn manifests_are_followed_and_outlive_the_master() {
     wait_for_names(&cluster, "one three two");
     assert_eq!(value_of_first_map(&cluster), "changed");
 
-    // A patch without its Kustomization would remove the other fields of its object.
-    write_manifest(&cluster, "patch.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: one}}");
-    cluster.wait_for_event_message("node1", "InvalidManifest", |message| message.contains("defines it too"));
-    cluster.run(1, &format!("rm {DIRECTORY}/patch.yaml"));
-    wait_for_scan(&cluster);
-    assert_eq!(value_of_first_map(&cluster), "changed");
-
     // A removed document, an ignored change, and a removed file.
     write_manifest(&cluster, "apps/two.yaml", &config_map("one", "x"));
     wait_for_scan(&cluster);

@@ -1,6 +1,5 @@
 //! Which objects came from which file, and what a changed file means for the cluster.
 
-use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
@@ -31,16 +30,9 @@ pub(crate) struct FileRecord {
     /// SHA-256 of the file. Empty while its objects are being applied for the first time.
     pub(crate) checksum: String,
     pub(crate) objects: Vec<ObjectId>,
-    /// The objects that the API refused to change or to delete, that wait for a deletion, or that another file defines too.
-    /// Only they are tried again.
+    /// The objects that the API refused to change or to delete, or that wait for a deletion. Only they are tried again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) failed_objects: Vec<ObjectId>,
-}
-
-impl FileRecord {
-    fn applied_objects(&self) -> impl Iterator<Item = &ObjectId> {
-        self.objects.iter().filter(|id| !self.failed_objects.contains(id))
-    }
 }
 
 /// What has to be done after a change of files.
@@ -71,10 +63,8 @@ impl SyncPlan {
                 let files_below = inventory.files.iter().filter(|(other, _)| other.starts_with(&prefix));
                 plan.target.files.extend(files_below.map(|(path, record)| (path.clone(), record.clone())));
             }
-            let has_applied_objects =
-                old_record.is_some_and(|record| record.applied_objects().next().is_some());
             if let FileContent::Text(text) = content
-                && (has_applied_objects || !foreign_files.contains(path))
+                && (has_defined_objects || !foreign_files.contains(path))
             {
                 let checksum = hex_digest(text);
                 let unchanged_record = old_record.filter(|record| record.checksum == checksum);
@@ -102,57 +92,8 @@ impl SyncPlan {
             }
             plan.target.files.extend(new_record.map(|record| (path.clone(), record)));
         }
-        plan.hold_second_definitions(inventory, files, &foreign_files);
         plan.objects.sort_by_key(|(_, object)| object.id.apply_order());
         plan
-    }
-
-    /// A second definition of an object would remove the fields that only the first definition has. It may be a patch whose
-    /// Kustomization has not arrived yet. It counts as failed, so it is applied when the first definition is gone.
-    fn hold_second_definitions(
-        &mut self,
-        inventory: &Inventory,
-        files: &[ManifestFile],
-        foreign_files: &ForeignFiles,
-    ) {
-        // Two large files can share many objects, so each file is parsed at most once.
-        let parse = |file: &ManifestFile| match &file.content {
-            FileContent::Text(text) => parse_manifest(text).unwrap_or_default(),
-            _ => Vec::new(),
-        };
-        let parsed_files =
-            BTreeMap::from_iter(files.iter().map(|file| (&*file.path, LazyCell::new(move || parse(file)))));
-        let read_definition = |path: &str, id: &ObjectId| {
-            parsed_files.get(path)?.iter().rfind(|object| object.id.is_same_object(id, true))
-        };
-        for (path, object) in std::mem::take(&mut self.objects) {
-            let is_same = |id: &ObjectId| id.is_same_object(&object.id, true);
-            let rank = |path: &String| {
-                let is_applied =
-                    inventory.files.get(path).is_some_and(|record| record.applied_objects().any(is_same));
-                // Of two new definitions, the shorter one is more likely a patch.
-                let length =
-                    || read_definition(path, &object.id).map(|object| object.content.to_string().len());
-                (!foreign_files.contains(path), is_applied, (!is_applied).then(|| (length(), path.clone())))
-            };
-            let others = self.target.files.iter().filter(|(other, _)| **other != path);
-            let others =
-                others.filter(|(_, record)| record.objects.iter().any(is_same)).map(|(other, _)| other);
-            let Some(first) =
-                others.max_by_key(|other| rank(other)).filter(|other| rank(other) > rank(&path))
-            else {
-                self.objects.push((path, object));
-                continue;
-            };
-            if read_definition(first, &object.id).is_none_or(|first| first.content != object.content) {
-                let message = format!(
-                    "{} is not applied, because {first} defines it too: keep one definition",
-                    object.id
-                );
-                self.problems.push(ManifestProblem { file: path.clone(), message, is_temporary: false });
-            }
-            self.target.record_failure(&path, object.id);
-        }
     }
 }
 
@@ -167,7 +108,6 @@ impl Inventory {
                 let new_ids = new_record.objects.iter().filter(|id| !record.objects.contains(id)).cloned();
                 let new_ids: Vec<ObjectId> = new_ids.collect();
                 record.objects.extend(new_ids);
-                record.failed_objects.clone_from(&new_record.failed_objects);
                 record.checksum.clear();
             }
         }
@@ -327,59 +267,6 @@ mod tests {
             checkout(&[("kustomization.yaml", "patches: [{path: patch.yaml"), ("patch.yaml", &patch)]);
         let plan = SyncPlan::new(&Inventory::default(), &files);
         assert_eq!((plan.objects.len(), plan.problems.len()), (0, 1));
-    }
-
-    const BASE: (&str, &str) =
-        ("base.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {a: b, c: d}}");
-    const PATCH: (&str, &str) =
-        ("patch.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {a: e}}");
-    const KUSTOMIZATION: (&str, &str) = ("kustomization.yaml", "patches: [{path: patch.yaml}]");
-
-    /// Returns the files whose objects are applied, and the files with problems.
-    fn scan(inventory: &mut Inventory, files: &[(&str, &str)]) -> (String, String) {
-        let plan = SyncPlan::new(inventory, &checkout(files));
-        *inventory = plan.target;
-        let applied = plan.objects.into_iter().map(|(path, _)| path);
-        (applied.collect(), plan.problems.into_iter().map(|problem| problem.file).collect())
-    }
-
-    #[test]
-    fn patch_that_arrives_before_its_kustomization_is_not_applied() {
-        let long_patch = PATCH.1.replace("a: e", "a: longer than the base");
-        for (earlier_files, patch) in [(&[BASE][..], (PATCH.0, long_patch.as_str())), (&[], PATCH)] {
-            let inventory = &mut Inventory::default();
-            let (first, _) = scan(inventory, earlier_files);
-            let (second, problems) = scan(inventory, &[BASE, patch]);
-            assert_eq!((first + &second, problems), (BASE.0.into(), PATCH.0.into()));
-            assert_eq!(scan(inventory, &[BASE, patch]), ("".into(), PATCH.0.into()));
-            assert_eq!(scan(inventory, &[BASE, KUSTOMIZATION, patch]), ("".into(), KUSTOMIZATION.0.into()));
-            assert_eq!(scan(inventory, &[KUSTOMIZATION, patch]).0, "");
-        }
-    }
-
-    #[test]
-    fn interruption_does_not_release_a_patch() {
-        let old = SyncPlan::new(&Inventory::default(), &checkout(&[BASE])).target;
-        let mut interrupted = old.merged_with(&SyncPlan::new(&old, &checkout(&[BASE, PATCH])).target);
-        assert_eq!(scan(&mut interrupted, &[BASE, PATCH]).0, "");
-    }
-
-    #[test]
-    fn base_replaces_a_patch_that_arrived_first() {
-        let inventory = &mut Inventory::default();
-        scan(inventory, &[PATCH]);
-        scan(inventory, &[BASE, PATCH]);
-        assert_eq!(scan(inventory, &[BASE, KUSTOMIZATION, PATCH]).0, BASE.0);
-    }
-
-    #[test]
-    fn equal_definition_is_no_problem_and_keeps_the_object() {
-        let (inventory, copy) = (&mut Inventory::default(), ("copy.yaml", BASE.1));
-        scan(inventory, &[BASE]);
-        assert_eq!(scan(inventory, &[BASE, copy]), Default::default());
-        let old = inventory.clone();
-        assert_eq!(scan(inventory, &[copy]), (copy.0.into(), "".into()));
-        assert_eq!(old.objects_missing_in(inventory), []);
     }
 
     #[test]
