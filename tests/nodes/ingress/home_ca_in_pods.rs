@@ -53,6 +53,10 @@ fn pods_of_each_namespace_get_the_current_home_ca() {
     });
     wait_for_ca(READ_SECRET, &second_ca);
     wait_for_ca(READ_MOUNT, &second_ca);
+
+    cluster.run(1, "kube-config certificates home-ca off");
+    cluster.run(1, "kubectl create namespace last");
+    cluster.wait_for_success(1, "kubectl -n last get configmap bramble-home-ca.crt");
 }
 
 /// A new site must not make the leader read the Secrets of the other sites.

@@ -128,12 +128,15 @@ impl CertificateController {
         }
     }
 
-    /// Gives each namespace a ConfigMap with the home CA's certificate. The ConfigMaps stay after the home CA is turned off,
+    /// Gives each namespace a ConfigMap with the home CA's certificate. This continues after the home CA is turned off,
     /// because sites keep their certificates, and pods that mount a missing ConfigMap do not start.
     async fn publish_home_ca(&self, dependencies: &mut PassDependencies) -> Result<(), ApiError> {
-        dependencies.add_config_map(CERTIFICATES_NAMESPACE, PUBLISHED_NAME);
-        let published = PublishedConfigMap::read(&self.client).await?.parse();
-        let Some(pem) = published.and_then(|published| published.home_ca) else { return Ok(()) };
+        let secret = system_secret_name(HOME_CA_SECRET);
+        dependencies.add_secret(&secret);
+        let pem = EditedSecret::read(&self.client, &secret).await?.text(CA_ENTRY).to_owned();
+        if pem.is_empty() {
+            return Ok(());
+        }
         dependencies.store_keys.insert(NAMESPACE_KEY_PREFIX.to_owned());
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": HOME_CA_CONFIG_MAP}, "data": {CA_ENTRY: pem}});
         let namespaces =
@@ -202,6 +205,7 @@ impl CertificateController {
         let (policy, acme_spec) = self.read_policy(&previous, dependencies).await?;
         worker.stop_unless_configured_as(acme_spec.as_ref());
         if policy.acme.is_none() && !policy.home_ca {
+            self.delete_expired_secrets(&worker.secrets, &SecretContents::new(), &previous.shared).await?;
             if config_map.exists() {
                 config_map
                     .write(&PublishedCertificates { shared: previous.shared, ..Default::default() })

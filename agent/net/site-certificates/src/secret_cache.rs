@@ -35,7 +35,7 @@ impl SecretCache {
         Self { kv, entries: Mutex::default() }
     }
 
-    fn revision_of(&self, name: &TlsSecretName) -> Option<Revision> {
+    pub fn revision_of(&self, name: &TlsSecretName) -> Option<Revision> {
         self.kv.get(&secret_store_key(name)).map(|record| record.mod_revision)
     }
 

@@ -8,7 +8,7 @@ use certificate_rules::{
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube_core::ResourceExt;
-use kube_core::params::{DeleteParams, ListParams, Preconditions};
+use kube_core::params::{DeleteParams, Preconditions};
 
 use crate::chain::ChainWithKey;
 use crate::new_failure;
@@ -38,13 +38,6 @@ impl EditedSecret {
         let mut secret = api.get_opt(&name.name).await?.unwrap_or_default();
         secret.metadata.name = Some(name.name.clone());
         Ok(Self { api, secret, is_changed: false })
-    }
-
-    /// Returns the TLS Secrets that Bramble has created in `kube-system`.
-    pub async fn list_managed(client: &ApiClient) -> Result<Vec<Self>, ApiError> {
-        let api = ResourceApi::<Secret>::namespaced(client.clone(), CERTIFICATES_NAMESPACE);
-        let list = api.list(&ListParams::default().labels(MANAGED_LABEL)).await?;
-        Ok(list.into_iter().map(|secret| Self { api: api.clone(), secret, is_changed: false }).collect())
     }
 
     pub fn exists(&self) -> bool {

@@ -19,7 +19,6 @@ use super::connection::{CaConnection, parse_certificate_id, repeat_request};
 use super::dns_records::{create_dns_solver, publish_dns_record, remove_dns_record};
 use super::http_answers::{HttpAnswer, describe_missing_answer};
 use super::record::AcmeRecordStore;
-use super::saved_copies::save_copy;
 use super::state::{AcmeProgress, read_clock};
 use crate::chain::ChainWithKey;
 use crate::new_failure;
@@ -95,9 +94,6 @@ impl OrderAttempt<'_, '_, '_> {
             ));
         }
         let issued = chain.verify(&self.request.hosts, sys::unix_now())?;
-        if let Err(failure) = save_copy(self.ca.api, &self.request.secret, &issued.hosts, &chain).await {
-            tracing::warn!(secret = %self.request.secret, error = failure.detail, "cannot save copy of certificate");
-        }
         write_tls_secret(self.ca.api, &self.request.secret, &chain, None).await?;
         Ok(issued)
     }

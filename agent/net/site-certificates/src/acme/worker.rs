@@ -15,7 +15,7 @@ use super::connection::CaConnection;
 use super::dns_records::remove_remaining_dns_records;
 use super::order::OrderAttempt;
 use super::record::AcmeRecordStore;
-use super::saved_copies::restore_and_select_storable;
+use super::saved_copies::SavedCopies;
 use super::state::{AcmeInputs, AcmeProgress, read_clock};
 use crate::secret_cache::{SecretCache, secret_names};
 
@@ -75,6 +75,7 @@ impl AcmeWorker {
         let Some(spec) = changes.borrow().as_ref().map(|inputs| inputs.spec.clone()) else { return Ok(()) };
         let mut store = AcmeRecordStore::load(&self.client, &self.budget_file, &self.progress).await?;
         let mut ca = CaConnection::new(&self.client, &spec);
+        let mut copies = SavedCopies::new(&self.client, spec.directory_url());
         let mut is_cleanup_due = true;
         loop {
             let Some(inputs) = changes.borrow_and_update().clone().filter(|inputs| inputs.spec == spec)
@@ -84,13 +85,9 @@ impl AcmeWorker {
             // The inputs can still lack the certificate that the previous step has stored.
             let mut contents =
                 self.secrets.read_contents(&self.client, &secret_names(&inputs.wanted)).await?;
-            let wanted = restore_and_select_storable(
-                &self.client,
-                spec.directory_url(),
-                &inputs.wanted,
-                &mut contents,
-            )
-            .await?;
+            let wanted = copies
+                .synchronize(&inputs.wanted, &mut contents, |name| self.secrets.revision_of(name))
+                .await?;
             let step = store.machine.next_step(&inputs.policy, &wanted, &contents, read_clock());
             self.progress.send_modify(|progress| progress.is_idle = matches!(step, AcmeStep::Wait(_)));
             store.save().await?;
