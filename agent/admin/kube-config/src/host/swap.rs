@@ -60,15 +60,18 @@ pub(crate) fn advise_on_compression(root: &Path) -> Option<CompressionAdvice> {
     if AgentSettings::load(root).is_ok_and(|settings| settings.pod_swap.is_some()) {
         return None;
     }
-    let obstacle = match has("sys/fs/cgroup/cgroup.controllers") {
-        true => MemoryCompressor::find_obstacle(root)?,
-        false => CompressionObstacle::Kernel,
-    };
+    // `install` can turn on the memory controller and the pressure information, but an old kernel must keep its swap.
+    let controllers = std::fs::read_to_string(root.join("sys/fs/cgroup/cgroup.controllers"));
+    let obstacle =
+        match controllers.is_ok_and(|list| !list.contains("memory") || has("sys/fs/cgroup/memory.reclaim")) {
+            true => MemoryCompressor::find_obstacle(root)?,
+            false => CompressionObstacle::Kernel,
+        };
     let install = format!("type `{} install`", command_as_root("kube-config"));
     let mut can_switch = false;
     let remedy = match &obstacle {
         CompressionObstacle::Kernel => {
-            format!("use Linux 6.1 or newer with cgroup v2. On Raspberry Pi OS, {install} and reboot")
+            format!("boot Linux 6.1 or newer with cgroup v2 and the kernel option psi=1. On Raspberry Pi OS, {install} and reboot")
         }
         CompressionObstacle::LimitedCgroup => "run the node outside of a container".to_owned(),
         CompressionObstacle::DiskSwap(path) if path != SWAP_FILE || !(has(RPI_SWAP) || has(DPHYS_SWAPFILE)) => {
@@ -84,7 +87,7 @@ pub(crate) fn advise_on_compression(root: &Path) -> Option<CompressionAdvice> {
         }
         _ => {
             can_switch = true;
-            format!("{install}, which offers to swap only to compressed memory")
+            format!("{install} in a terminal or with --yes, which offers to swap only to compressed memory")
         }
     };
     let message = format!("fewer pods fit without memory compression, which is off because {obstacle}");
@@ -177,8 +180,11 @@ mod tests {
         FakeSystem::new(&[ZRAM_GENERATOR], ZRAM, "/dev/sda2\n").assert_advice("writeback-device", false);
         let system = FakeSystem::new(&programs, "", "");
         system.assert_advice("no swap", true);
-        remove_file(&system.0.path().join("sys/fs/cgroup/cgroup.controllers")).unwrap();
-        system.assert_advice("cgroup v2", false);
+        system.write("sys/fs/cgroup/cgroup.controllers", "cpu memory");
+        for file in ["memory.reclaim", "cgroup.controllers"] {
+            remove_file(&system.0.path().join("sys/fs/cgroup").join(file)).unwrap();
+            system.assert_advice("Linux 6.1 or newer with cgroup v2", false);
+        }
         system.write(agent_socket::AGENT_CONFIG_FILE, "pod_swap = false");
         assert!(advise_on_compression(system.0.path()).is_none());
     }
