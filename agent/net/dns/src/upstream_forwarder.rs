@@ -58,6 +58,8 @@ const MAX_UNRELATED_PACKETS: usize = 8;
 const UDP_BUFFER_LEN: usize = 4096;
 /// Maximum number of simultaneous lookups by multicast. Each multicast wakes all devices, and is slow in Wi-Fi.
 const MAX_MULTICAST_LOOKUPS: usize = 32;
+/// A lookup that has waited this long still ends within the five seconds of its client.
+const MULTICAST_PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ForwardError {
@@ -200,18 +202,22 @@ impl ServerSelector {
         else {
             return self.ask_one_after_another(query, stub_servers).await;
         };
-        // The IPv4 address decides for all types. Otherwise each query for AAAA would wait for the multicast.
+        // The IPv4 address is asked too. Otherwise each query for AAAA of a name with only that address would wait for the multicast.
         let address_query = address_query(&name).ok_or(ForwardError::NoResponse)?;
         let unicast = self.ask_one_after_another(query, stub_servers.clone()).shared();
         let unicast_address = match query.query_type() {
             RecordType::A => unicast.clone(),
             _ => self.ask_one_after_another(&address_query, stub_servers).shared(),
         };
-        if matches!(timeout(NEXT_SERVER_DELAY, unicast_address).await, Ok(Ok(response)) if response.has_answers())
-        {
+        let results =
+            join_all([unicast.clone(), unicast_address].map(|lookup| timeout(NEXT_SERVER_DELAY, lookup)))
+                .await;
+        if results.iter().flatten().flatten().any(|response| response.has_answers()) {
             return unicast.await;
         }
-        let _permit = self.multicast_permits.try_acquire().map_err(|_| ForwardError::NoResponse)?;
+        let Ok(_permit) = timeout(MULTICAST_PERMIT_TIMEOUT, self.multicast_permits.acquire()).await else {
+            return unicast.await;
+        };
         let addresses = look_up_by_multicast(own_address, &name).await.unwrap_or_default();
         if addresses.is_empty() {
             return unicast.await;

@@ -109,7 +109,7 @@ impl MulticastNames {
             if current_conflicts.is_complete {
                 reporter.set(list_faults(&new_plan, &hosts.borrow(), &current_conflicts));
             }
-            let names = self.list_announced_names(&new_plan, &current_conflicts);
+            let names = self.list_announced_names(&new_plan, &hosts.borrow(), &current_conflicts);
             self.announced_names.send_if_modified(|value| std::mem::replace(value, names) != *value);
             plan.send_if_modified(|value| std::mem::replace(value, new_plan) != *value);
             tokio::select! {
@@ -123,10 +123,18 @@ impl MulticastNames {
     }
 
     /// Includes the names of the nodes, because systemd-resolved ignores queries from its own machine.
-    fn list_announced_names(&self, plan: &MdnsPlan, conflicts: &NameConflicts) -> CustomNames {
+    fn list_announced_names(
+        &self,
+        plan: &MdnsPlan,
+        hosts: &UnicastAddresses,
+        conflicts: &NameConflicts,
+    ) -> CustomNames {
         let mut names = CustomNames::default();
-        let sites =
-            plan.site_hosts.iter().flatten().filter(|host| !conflicts.competitors.contains_key(*host));
+        let sites = plan.site_hosts.iter().flatten().filter(|host| {
+            // For pods, an entry in the LAN's name server comes first.
+            let addresses = hosts.as_ref().and_then(|hosts| hosts.get(*host));
+            addresses.is_none_or(Vec::is_empty) && !conflicts.competitors.contains_key(*host)
+        });
         for host in sites.map(String::as_str).chain(plan.serves_cluster_name.then_some(CLUSTER_LOCAL_NAME)) {
             names.add_address(host, plan.answer.into());
         }
@@ -180,12 +188,10 @@ fn list_faults(plan: &MdnsPlan, hosts: &UnicastAddresses, conflicts: &NameConfli
     let taken = conflicts.competitors.iter().filter(|(_, address)| !plan.cluster_addresses.contains(address));
     let mut faults = Vec::from_iter(taken.map(|(host, address)| describe_taken_host(host, *address)));
     for (index, (host, addresses)) in hosts.iter().flatten().enumerate() {
-        if index == MAX_SITE_HOSTS {
+        if index >= MAX_SITE_HOSTS {
             let reason = format!("they announce only the first {MAX_SITE_HOSTS} names in alphabetical order");
             faults.push(describe_unannounced_host(host, &reason));
-            break;
-        }
-        if addresses.is_empty() && !can_be_announced(host) {
+        } else if addresses.is_empty() && !can_be_announced(host) {
             faults.push(describe_unannounced_host(
                 host,
                 "most devices ask only for names of the form NAME.local",
@@ -236,7 +242,7 @@ mod tests {
         let names = ["*.local", "alias.local", "printer.local", "shopping.local", "wiki.pi.local"];
         let mut hosts = BTreeMap::from(names.map(|host| (host.to_owned(), Vec::new())));
         hosts.insert("entered.pi.local".to_owned(), vec![node]);
-        hosts.extend((0..MAX_SITE_HOSTS).map(|number| (format!("z{number:03}.local"), Vec::new())));
+        hosts.extend((0..MAX_SITE_HOSTS - 4).map(|number| (format!("z{number:03}.local"), Vec::new())));
         let faults = list_faults(&plan, &Some(hosts), &NameConflicts { competitors, is_complete: true });
         assert_eq!(
             Vec::from_iter(faults.iter().map(|fault| format!("{} {}", fault.name, fault.reason))),
@@ -244,7 +250,8 @@ mod tests {
                 "printer.local LocalNameTaken",
                 "*.local LocalNameNotAnnounced",
                 "wiki.pi.local LocalNameNotAnnounced",
-                "z194.local LocalNameNotAnnounced"
+                "z194.local LocalNameNotAnnounced",
+                "z195.local LocalNameNotAnnounced"
             ]
         );
     }

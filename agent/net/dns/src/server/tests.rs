@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, ResponseCode},
@@ -343,7 +343,6 @@ async fn only_names_without_a_dot_get_the_search_domains_of_the_node() {
     while server.query("node1.").await.answers.is_empty() {
         tokio::task::yield_now().await;
     }
-    router.queries.lock().clear();
     for (name, expected) in [
         ("nas", "nas.lan. 192.0.2.1"),
         ("tv", "tv.lan. 192.0.2.8"),
@@ -357,9 +356,9 @@ async fn only_names_without_a_dot_get_the_search_domains_of_the_node() {
         assert_eq!(answers.join(" "), expected);
         assert_eq!(response.metadata.response_code == ResponseCode::NXDomain, expected.is_empty(), "{name}");
     }
-    let asked =
-        BTreeSet::from_iter(router.queries.lock().iter().map(|query| query.queries[0].name().to_ascii()));
-    assert_eq!(Vec::from_iter(asked), ["nas.lan.", "wiki.family.example.", "wiki.lan."]);
+    router.queries.lock().retain(|query| query.queries[0].name().num_labels() > 1 && query.edns.is_some());
+    let asked = Vec::from_iter(router.queries.lock().iter().map(|query| query.queries[0].name().to_ascii()));
+    assert_eq!(asked, ["nas.lan.", "wiki.lan.", "wiki.family.example."], "the second lookup is cached");
 }
 
 #[tokio::test]
