@@ -87,7 +87,7 @@ pub(crate) fn advise_on_compression(root: &Path) -> Option<CompressionAdvice> {
         }
         _ => {
             can_switch = true;
-            format!("{install} in a terminal or with --yes, which offers to swap only to compressed memory")
+            format!("{install}, which offers to swap only to compressed memory. In a script, add --yes")
         }
     };
     let message = format!("fewer pods fit without memory compression, which is off because {obstacle}");
