@@ -2,7 +2,7 @@
 //! list.
 
 use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
-use crate::root_fs::kernel_modules::read_module_file;
+use crate::root_fs::kernel_modules::{read_module_file, uncompressed_module_path};
 use crate::root_fs::module_selection::ModuleSelection;
 use anyhow::{Context, Result};
 
@@ -28,8 +28,7 @@ pub fn build_initramfs(
         for stage in modules.load_stages(initramfs) {
             for file in stage {
                 let bytes = read_module_file(root, &modules.module_path(file))?;
-                let uncompressed_name = file.split(".ko").next().unwrap_or(file);
-                let path = format!("lib/modules/{}/{uncompressed_name}.ko", modules.version);
+                let path = format!("lib/modules/{}/{}", modules.version, uncompressed_module_path(file));
                 list += &format!("/{path}\n");
                 tree.insert(&path, FileNode::file(bytes, 0o644))?;
             }

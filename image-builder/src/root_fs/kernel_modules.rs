@@ -165,8 +165,8 @@ impl KernelModules {
         format!("{MODULES}/{}/{file}", self.version)
     }
 
-    /// Removes all modules except `kept_files` from the tree, and updates the index files that modprobe
-    /// reads.
+    /// Removes all modules except `kept_files` from the tree, and updates the index files that modprobe reads. The modules
+    /// are stored uncompressed: the root file system has its own compression, and xz would slow down each boot.
     pub fn keep_only(&self, tree: &mut FileTree, kept_files: &BTreeSet<&str>) -> Result<()> {
         let kernel = self.module_path("kernel/");
         let directory = self.module_path("");
@@ -175,6 +175,11 @@ impl KernelModules {
                 || node.kind == FileKind::Directory && has_kept_module_below(path, &directory, kept_files)
                 || kept_files.contains(&path[directory.len()..])
         });
+        for path in kept_files.iter().map(|file| self.module_path(file)) {
+            let module = FileNode::file(read_module_file(tree, &path)?, 0o644);
+            tree.remove(&path);
+            tree.insert(&uncompressed_module_path(&path), module)?;
+        }
         for (name, bytes) in run_depmod(tree, &self.version)? {
             tree.insert(&self.module_path(&name), FileNode::file(bytes, 0o644))?;
         }
@@ -219,7 +224,13 @@ pub fn module_name_of_file(file: &str) -> String {
     name.split(".ko").next().unwrap_or(name).replace('-', "_")
 }
 
-/// Reads and decompresses a module file.
+/// Returns `kernel/net/tun.ko` for `kernel/net/tun.ko.xz`.
+pub fn uncompressed_module_path(path: &str) -> String {
+    format!("{}.ko", path.rsplit_once(".ko").map_or(path, |(stem, _)| stem))
+}
+
+/// Reads and decompresses a module file, and removes its signature. Cards do not enforce signatures, but the kernel would
+/// verify each signature that it finds, which takes a fifth of a boot.
 pub fn read_module_file(tree: &FileTree, path: &str) -> Result<Vec<u8>> {
     let module_file = tree.read_file(path).with_context(|| format!("{path} is not in the image"))?;
     let mut bytes = Vec::new();
@@ -227,7 +238,15 @@ pub fn read_module_file(tree: &FileTree, path: &str) -> Result<Vec<u8>> {
         .take(MAX_MODULE_SIZE)
         .read_to_end(&mut bytes)
         .with_context(|| path.to_owned())?;
+    bytes.truncate(unsigned_length(&bytes).unwrap_or(bytes.len()));
     Ok(bytes)
+}
+
+/// A signed module ends with the signature, the kernel's `struct module_signature` of 12 bytes, and a marker.
+fn unsigned_length(module: &[u8]) -> Option<usize> {
+    let (signed, [.., a, b, c, d]) =
+        module.strip_suffix(b"~Module signature appended~\n")?.split_last_chunk::<12>()?;
+    signed.len().checked_sub(u32::from_be_bytes([*a, *b, *c, *d]).try_into().ok()?)
 }
 
 /// Runs depmod(8) with a copy of the modules. Returns the index files that it created, by name.
@@ -273,6 +292,16 @@ mod tests {
         let alias = "alias crc32c crc32c_generic\nalias fs-ext4 ext4\n";
         let builtin = "kernel/drivers/char/random.ko\n";
         KernelModules::parse("6.12".into(), ModuleIndexes { dep, softdep, alias, builtin }).unwrap()
+    }
+
+    #[test]
+    fn module_is_read_without_its_signature() {
+        let signed = b"ELFsignature\0\0\x02\0\0\0\0\0\0\0\0\x09~Module signature appended~\n";
+        for module in [&signed[..], b"ELF"] {
+            let mut tree = FileTree::default();
+            tree.insert("a.ko", FileNode::file(module, 0o644)).unwrap();
+            assert_eq!(read_module_file(&tree, "a.ko").unwrap(), b"ELF");
+        }
     }
 
     #[test]

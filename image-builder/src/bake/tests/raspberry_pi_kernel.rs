@@ -253,7 +253,8 @@ fn cards_have_nothing_that_is_written_for_the_kernel_of_debian() {
         // A line below the block would stay after an update, and override the block of the new version.
         assert_eq!(config.len(), 512, "{config}");
         assert!(slot_file(boot_slots::SLOT_SETTINGS_FILE).ends_with("upstream_kernel=0\n"));
-        let has_module = |name: &str| card.root.iter().any(|(path, _)| path.contains(&format!("/{name}.ko")));
+        let has_module =
+            |name: &str| card.root.iter().any(|(path, _)| path.ends_with(&format!("/{name}.ko")));
         assert!(["ipv6", "nf_tables", "aes_generic", "raspberrypi-hwmon"].into_iter().all(has_module));
         assert!(!["rose", "bramble-rpi-power"].into_iter().any(has_module));
         let info = BundleInfo { board, arch: "arm64", version: "1.2", notices: &[] };
