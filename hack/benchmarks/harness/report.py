@@ -14,7 +14,7 @@ from benchmarks.harness.lab import REPO, first_match, run_command
 # All measured values of each row of a table.
 Results = dict[str, list[float]]
 # The options of hack/bench that change what is measured.
-DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3", "files": 1_000_000}
+DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3", "files": 1_000_000, "seed": 1}
 # The sides of a comparison.
 BRAMBLE, UPSTREAM = "Bramble", "upstream"
 RESULTS_PAGE = REPO / "docs/internals/measurements.md"
@@ -115,6 +115,7 @@ SECTION_TITLES = {
     "daily-writes": "Writes per day",
     "ageing": "Ageing",
     "capacity": "Applications on one board",
+    "commands": "Commands and pages",
     "nodes": "Nodes",
     "memory": "Memory and CPU",
     "pod-start": "Pod start",
