@@ -31,7 +31,7 @@ use volume_rules::{
 pub use self::applications::delete_pods_of_claim;
 pub use self::inventory::{ClaimedVolume, list_volumes};
 use self::inventory::{SurveyQuery, add_setting_problems, ask_nodes, describe_volumes, list_nodes};
-pub use self::secrets::{delete_unneeded_secrets, sync_volume_secrets};
+pub use self::secrets::{RECORD_NAMESPACE, delete_unneeded_secrets, sync_volume_secrets};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -27,7 +27,7 @@ use crate::inventory::{ClaimedVolume, SurveyQuery, list_volumes, survey_nodes};
 use crate::{POLL_INTERVAL, VolumeCommand};
 
 /// In `kube-system`, a role for the Secrets of that namespace would also reveal the Secrets of all other namespaces.
-const RECORD_NAMESPACE: &str = "bramble-volume-secrets";
+pub const RECORD_NAMESPACE: &str = "bramble-volume-secrets";
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn record_api(client: &ApiClient) -> ResourceApi<Secret> {
@@ -69,10 +69,15 @@ async fn list_pods_of_claim(client: &ApiClient, claim: &ClaimName) -> Result<Vec
 }
 
 /// Records the Secrets that are in use, and returns those that are due. It writes nothing if nothing has changed.
-pub async fn sync_volume_secrets(client: &ApiClient) -> Result<()> {
+/// `selection` has names of volumes and of namespaces. `None` selects all volumes.
+pub async fn sync_volume_secrets(client: &ApiClient, selection: Option<&BTreeSet<String>>) -> Result<()> {
     // A command writes a record after its transfer, so the volumes are read after the records.
     let (records, mut result) = (list_records(client).await?, Ok(()));
-    for owner in list_volumes(client).await? {
+    let is_selected = |owner: &ClaimedVolume| {
+        selection
+            .is_none_or(|names| names.contains(&owner.volume.name) || names.contains(&owner.claim.namespace))
+    };
+    for owner in list_volumes(client).await?.into_iter().filter(is_selected) {
         let synced = sync_volume(client, &records, &owner).await;
         result = result
             .and(synced.with_context(|| format!("cannot keep or return the Secrets of {}", owner.claim)));

@@ -5,9 +5,10 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
+use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
 
-use super::{application_manifest, database_pod_spec, read_database_check};
+use super::{application_manifest, database_pod_spec, pod_spec, read_database_check};
 
 #[track_caller]
 fn run_helm(cluster: &TestCluster, arguments: &str) {
@@ -121,4 +122,38 @@ fn database_has_its_rows_back_after_helm_uninstall() {
     run_helm(&cluster, "uninstall db");
     volumes.wait_for_deletion(&name);
     assert_eq!(cluster.run(2, &format!("find /var/lib/bramble/volumes -maxdepth 2 -name '{name}*'")), "");
+}
+
+#[test]
+fn changed_secret_costs_no_requests_for_the_volumes_of_other_namespaces() {
+    const VOLUMES: usize = 20;
+    let cluster = TestCluster::start("volume-secrets", "--nodes 1");
+    let claims = (0..VOLUMES).map(|number| {
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"name": format!("data{number}"), "namespace": "other", "annotations": {"volume.kubernetes.io/selected-node": "node1"}},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}})
+    });
+    cluster.run(1, "kubectl create namespace other && kubectl create secret generic db");
+    apply_manifest(
+        &cluster,
+        &json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(claims)}).to_string(),
+    );
+    cluster.wait_for_success(1, "kubectl -n other wait pvc --all --for=jsonpath={.status.phase}=Bound");
+    let mut spec = pod_spec(&json!(["sleep", "9999"]), 0);
+    spec["containers"][0]["envFrom"] = json!([{"secretRef": {"name": "db"}}]);
+    apply_manifest(&cluster, &application_manifest(&json!({}), &spec).to_string());
+    cluster.wait_for_success(1, "kubectl exec deploy/app -- true");
+    let change_secret = |key: &str| {
+        cluster.run(1, &format!("kubectl patch secret db -p '{}'", json!({"stringData": {key: "value"}})));
+        let kept =
+            "kubectl -n bramble-volume-secrets get secrets -o jsonpath='{.items[*].data.kept}' | base64 -d";
+        cluster.wait_for_success(1, &format!("{kept} | grep {key}"));
+        let count = r#"kubectl get --raw /metrics | awk '/^apiserver_request_total.*resource="persistentvolumeclaims".*verb="GET"/ {n += $2} END {print n}'"#;
+        cluster.run(1, count).trim().parse::<usize>().expect("the leader has read claims")
+    };
+    let before = change_secret("first");
+    // The next change is recorded only after the pass for this change has ended.
+    change_secret("second");
+    let reads = change_secret("third") - before;
+    assert!(reads < VOLUMES, "{reads} reads");
 }
