@@ -105,8 +105,13 @@ impl VolumeDirectories {
         let directories =
             self.list_parent_directories().into_iter().flat_map(|parent| list_volume_entries(&parent));
         let directories = directories.map(|(name, path)| self.describe_directory(name, path));
-        let copies = self.list_copies().map(|(volume, path)| StoredVolume { volume, ..describe_copy(path) });
-        directories.chain(copies).chain(self.list_replaced_data()).collect()
+        directories.chain(self.describe_copies(None)).chain(self.list_replaced_data()).collect()
+    }
+
+    /// Without a name, this describes the copies of all volumes.
+    pub(crate) fn describe_copies(&self, name: Option<&str>) -> Vec<StoredVolume> {
+        let copies = self.list_copies().filter(|(volume, _)| name.is_none_or(|name| name == volume));
+        copies.map(|(volume, path)| StoredVolume { volume, ..describe_copy(path) }).collect()
     }
 
     /// Adds the records whose directory is not in `stored_volumes`.

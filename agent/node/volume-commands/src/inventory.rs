@@ -93,19 +93,22 @@ pub(super) async fn list_nodes(client: &ApiClient) -> Result<Vec<Node>> {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum SurveyQuery {
+pub(super) enum SurveyQuery<'a> {
+    /// Only the copy of this volume. Nodes of an earlier version answer with all their data.
+    CopyOf(&'a str),
     Inventory,
     Usage,
     History,
     UsageAndHistory,
 }
 
-pub(super) async fn survey_nodes(client: &ApiClient, query: SurveyQuery) -> Result<VolumeSurvey> {
+pub(super) async fn survey_nodes(client: &ApiClient, query: SurveyQuery<'_>) -> Result<VolumeSurvey> {
     Ok(ask_nodes(client, &list_nodes(client).await?, query).await)
 }
 
-pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQuery) -> VolumeSurvey {
+pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQuery<'_>) -> VolumeSurvey {
     let query = match query {
+        SurveyQuery::CopyOf(volume) => &format!("copy={volume}"),
         SurveyQuery::Inventory => "usage=false",
         SurveyQuery::Usage => "usage=true",
         SurveyQuery::History => "history=true",

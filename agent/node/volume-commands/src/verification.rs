@@ -71,7 +71,7 @@ impl VolumeCommand<'_> {
     async fn verify_copy(&self, owner: &ClaimedVolume, node: &str) -> Result<Option<DataDetails>> {
         let object = self.find_ready_node(node).await?;
         let damaged_files = self.run_verification(owner, node).await?;
-        let survey = ask_nodes(&self.client, &[object], SurveyQuery::History).await;
+        let survey = ask_nodes(&self.client, &[object], SurveyQuery::CopyOf(&owner.volume.name)).await;
         ensure!(survey.silent_nodes.is_empty(), "{node} does not respond");
         Ok(survey
             .find_copy(&owner.volume, node)

@@ -35,10 +35,14 @@ pub(super) async fn serve_stored_volumes(
     State(service): State<Arc<VolumeCopyService>>,
     RawQuery(query): RawQuery,
 ) -> Json<Vec<StoredVolume>> {
-    let has_option = |option| query.iter().flat_map(|query| query.split('&')).any(|part| part == option);
-    let (needs_usage, needs_history) = (has_option("usage=true"), has_option("history=true"));
     let list = move || {
-        let mut stored_volumes = service.list_stored_volumes(needs_history);
+        let option = |prefix: &str| query.as_ref()?.split('&').find_map(|part| part.strip_prefix(prefix));
+        let (needs_usage, needs_history) =
+            (option("usage=") == Some("true"), option("history=") == Some("true"));
+        let mut stored_volumes = match option("copy=") {
+            None => service.list_stored_volumes(needs_history),
+            name => service.add_current_state(service.volumes.directories.describe_copies(name)),
+        };
         for stored in stored_volumes.iter_mut().filter(|_| needs_usage) {
             stored.used_bytes = measure_used_bytes(stored);
             if needs_history && matches!(stored.kind, StoredVolumeKind::Directory { .. }) {
@@ -104,12 +108,16 @@ impl VolumeCopyService {
         }
     }
 
-    /// Adds what only the running agent knows to the data on the disk.
     pub(super) fn list_stored_volumes(&self, includes_gone: bool) -> Vec<StoredVolume> {
         let mut stored_volumes = self.volumes.directories.list_stored_volumes();
         if includes_gone {
             self.volumes.directories.add_gone_directories(&mut stored_volumes);
         }
+        self.add_current_state(stored_volumes)
+    }
+
+    /// Adds what only the running agent knows to the data on the disk.
+    fn add_current_state(&self, mut stored_volumes: Vec<StoredVolume>) -> Vec<StoredVolume> {
         for StoredVolume { volume, kind, problem, details, .. } in &mut stored_volumes {
             self.volumes.cluster().clone_into(&mut details.cluster);
             match kind {
