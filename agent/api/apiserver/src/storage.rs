@@ -121,10 +121,16 @@ impl ObjectStorage {
         self.list_objects_of_kind(kind, namespace)
     }
 
-    /// Like `list_objects` for all namespaces, but only the objects whose stored JSON contains this text.
-    pub fn list_objects_with_text(&self, group: &str, plural: &str, text: &str) -> Vec<Value> {
+    /// Like `list_objects`, but only the objects whose stored JSON contains this text.
+    pub fn list_objects_with_text(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: &str,
+        text: &str,
+    ) -> Vec<Value> {
         let Some(kind) = resources::find_builtin_by_resource(group, "v1", plural) else { return Vec::new() };
-        self.decode_objects_if(kind, "", |json| memchr::memmem::find(json, text.as_bytes()).is_some())
+        self.decode_objects_if(kind, namespace, |json| memchr::memmem::find(json, text.as_bytes()).is_some())
             .collect()
     }
 

@@ -62,7 +62,8 @@ impl AuthorizationData for ObjectStorage {
             }
         }
         let classes = self.list_ingress_classes();
-        let ingresses = self.list_objects(INGRESS_GROUP, "ingresses", namespace);
+        // Each node asks for the Secret of each site, so decoding all Ingresses would cost quadratically.
+        let ingresses = self.list_objects_with_text(INGRESS_GROUP, "ingresses", namespace, name);
         let mut references =
             ingresses.iter().filter(|ingress| ingress_refers_to_secret(ingress, namespace, name));
         if references.any(|ingress| is_served_by_nodes(ingress, &classes))
@@ -129,7 +130,7 @@ impl ObjectStorage {
     }
 
     fn is_secret_of_volume_on_node(&self, node: &str, namespace: &str, name: &str) -> bool {
-        let volumes = self.list_objects("", "persistentvolumes", "");
+        let volumes = self.list_objects_with_text("", "persistentvolumes", "", name);
         let mut volumes = volumes.iter().filter(|volume| volume_references_secret(volume, namespace, name));
         volumes.any(|volume| self.is_volume_of_pod_on_node(node, volume))
     }

@@ -16,7 +16,7 @@ impl AdmissionPlugin for PodPriority {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
         let Some(pod) = request.created_object("", "pods") else { return Ok(()) };
         let classes = match str_at(pod, "/spec/priorityClassName") {
-            "" => storage.list_objects_with_text(GROUP, PLURAL, "globalDefault"),
+            "" => storage.list_objects_with_text(GROUP, PLURAL, "", "globalDefault"),
             _ => storage.list_objects(GROUP, PLURAL, ""),
         };
         set_pod_priority(&classes, pod).map_err(|denial| request.attributes().forbidden(&denial))
