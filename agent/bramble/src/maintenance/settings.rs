@@ -74,9 +74,13 @@ impl SettingsHost for AgentSettingsHost {
         self.access.create_client().await.map_err(std::io::Error::other)
     }
 
-    async fn ask_nodes(&self) -> NodeAnswers {
+    async fn ask_nodes(&self, known: NodeAnswers) -> NodeAnswers {
+        let known = &known;
         let ask = |member: ClusterMember| async move {
-            let answer = self.ask_node(&member.name).await;
+            let answer = match known.get(&member.name) {
+                Some(report @ Some(_)) => report.clone(),
+                _ => self.ask_node(&member.name).await,
+            };
             (member.name, answer)
         };
         let members = self.members.roster.get().to_vec();

@@ -1,5 +1,6 @@
 //! The leader's task, which checks the object, publishes its values, and writes its status.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use problem_kinds::{FaultRegistry, ObjectFault};
 use serde_json::json;
 use store::{Kv, Revision};
 use sys::Backoff;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::record::{RegistryLogin, SettingsRecord};
@@ -49,8 +50,8 @@ const FAULT_DELAY: Duration = Duration::from_secs(10);
 pub trait SettingsHost: Send + Sync {
     fn own_name(&self) -> &str;
     async fn create_administrator_client(&self) -> std::io::Result<ApiClient>;
-    /// Returns an answer for each member, including this node.
-    async fn ask_nodes(&self) -> NodeAnswers;
+    /// Returns an answer for each member, including this node. Asks only the members that have no report in `known`.
+    async fn ask_nodes(&self, known: NodeAnswers) -> NodeAnswers;
     async fn wait_for_change_of_members(&self);
 }
 
@@ -77,8 +78,8 @@ struct SectionReadings {
 #[derive(Default)]
 struct SyncOutcome {
     faults: Vec<ObjectFault>,
-    /// True if the answer of a node is expected to change.
-    is_waiting: bool,
+    /// The answers of these nodes are expected to change.
+    awaited_nodes: BTreeSet<String>,
 }
 
 pub struct SettingsController {
@@ -93,28 +94,19 @@ pub struct SettingsController {
 impl SettingsController {
     /// The leader runs this future until its term ends.
     pub async fn run(&self) {
-        let nodes = watch::Sender::new(self.host.ask_nodes().await);
-        let poll_request = Notify::new();
+        let nodes = watch::Sender::new(self.host.ask_nodes(NodeAnswers::new()).await);
+        let awaited = watch::Sender::default();
         tokio::join!(
-            self.poll_nodes(&nodes, &poll_request),
-            self.sync_after_changes(nodes.subscribe(), &poll_request)
+            poll_nodes(&*self.host, &nodes, awaited.subscribe()),
+            self.sync_after_changes(nodes.subscribe(), &awaited)
         );
     }
 
-    async fn poll_nodes(&self, nodes: &watch::Sender<NodeAnswers>, request: &Notify) {
-        let mut interval = IDLE_POLL_INTERVAL;
-        loop {
-            interval = tokio::select! {
-                () = sleep(interval) => IDLE_POLL_INTERVAL.min(interval * 2),
-                () = request.notified() => MIN_POLL_INTERVAL,
-                () = self.host.wait_for_change_of_members() => MIN_POLL_INTERVAL,
-            };
-            let answers = self.host.ask_nodes().await;
-            nodes.send_if_modified(|known| std::mem::replace(known, answers) != *known);
-        }
-    }
-
-    async fn sync_after_changes(&self, mut nodes: watch::Receiver<NodeAnswers>, poll_request: &Notify) {
+    async fn sync_after_changes(
+        &self,
+        mut nodes: watch::Receiver<NodeAnswers>,
+        awaited: &watch::Sender<BTreeSet<String>>,
+    ) {
         let (reporter, mut attempts) = (self.faults.add_reporter(FAULT_DELAY), SectionAttempts::default());
         let section_keys = self.sections.iter().flat_map(|section| section.store_keys());
         let keys: Vec<&str> = section_keys.chain(&WATCHED_KEYS).copied().collect();
@@ -124,9 +116,10 @@ impl SettingsController {
             let (revision, answers) = (self.kv.revision(), nodes.borrow_and_update().clone());
             let retry_at = match Box::pin(self.sync(&answers, &mut attempts)).await {
                 Ok(outcome) => {
-                    if outcome.is_waiting {
-                        poll_request.notify_one();
-                    }
+                    awaited.send_if_modified(|names| {
+                        *names = outcome.awaited_nodes;
+                        !names.is_empty()
+                    });
                     reporter.set(outcome.faults);
                     backoff = new_backoff();
                     attempts.next_deadline()
@@ -212,14 +205,17 @@ impl SettingsController {
             results: &readings.results,
         };
         let status = inputs.to_status(&object.data["status"], Timestamp::now());
-        let is_waiting =
-            status.get("nodes").is_some() || nodes.values().flatten().any(|report| report.keeps_page_closed);
+        let awaited_nodes = nodes.iter().filter(|(name, answer)| {
+            status["nodes"][name].is_object()
+                || answer.as_ref().is_some_and(|report| report.keeps_page_closed)
+        });
+        let awaited_nodes = awaited_nodes.map(|(name, _)| name.clone()).collect();
         if status != object.data["status"] {
             object.data["status"] = status;
             settings_api(client).replace_status(OBJECT_NAME, &object).await?;
         }
         faults.extend(attempts.list_undone_edits());
-        Ok(SyncOutcome { faults, is_waiting })
+        Ok(SyncOutcome { faults, awaited_nodes })
     }
 
     /// Returns the spec of a cluster without a record: a new cluster, or data from before the object. A card has its time zone
@@ -263,6 +259,30 @@ impl SettingsController {
             }
         }
         readings
+    }
+}
+
+/// Asks all nodes once in `IDLE_POLL_INTERVAL`. The polls in between ask only the new and the awaited nodes, because each node
+/// that joins would otherwise cost several TLS handshakes with every other node.
+async fn poll_nodes(
+    host: &dyn SettingsHost,
+    nodes: &watch::Sender<NodeAnswers>,
+    mut awaited: watch::Receiver<BTreeSet<String>>,
+) {
+    let (mut interval, mut full_poll_at) = (IDLE_POLL_INTERVAL, Instant::now() + IDLE_POLL_INTERVAL);
+    loop {
+        interval = tokio::select! {
+            () = sleep_until(full_poll_at.min(Instant::now() + interval)) => IDLE_POLL_INTERVAL.min(interval * 2),
+            Ok(()) = awaited.changed() => MIN_POLL_INTERVAL,
+            () = host.wait_for_change_of_members() => MIN_POLL_INTERVAL,
+        };
+        let mut known = nodes.borrow().clone();
+        known.retain(|name, _| !awaited.borrow().contains(name));
+        if Instant::now() >= full_poll_at {
+            (known, full_poll_at) = (NodeAnswers::new(), Instant::now() + IDLE_POLL_INTERVAL);
+        }
+        let answers = host.ask_nodes(known).await;
+        nodes.send_if_modified(|known| std::mem::replace(known, answers) != *known);
     }
 }
 
@@ -318,4 +338,62 @@ async fn update_logins(
 async fn read_login(client: &ApiClient, name: &str) -> Result<RegistryLogin, SyncError> {
     let entries = read_referenced_secret(client, name).await?;
     serde_json::from_value(json!(entries)).map_err(|_| SyncError::IncompleteLogin(name.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct CountingHost {
+        members: watch::Sender<Vec<&'static str>>,
+        asked: Mutex<Vec<&'static str>>,
+    }
+
+    #[async_trait::async_trait]
+    impl SettingsHost for CountingHost {
+        fn own_name(&self) -> &str {
+            "a"
+        }
+
+        async fn create_administrator_client(&self) -> std::io::Result<ApiClient> {
+            Err(std::io::ErrorKind::Unsupported.into())
+        }
+
+        async fn ask_nodes(&self, known: NodeAnswers) -> NodeAnswers {
+            let members = self.members.borrow();
+            self.asked.lock().extend(members.iter().filter(|name| !known.contains_key(**name)));
+            members.iter().map(|name| (name.to_string(), Some(Default::default()))).collect()
+        }
+
+        async fn wait_for_change_of_members(&self) {
+            let _ = self.members.subscribe().changed().await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_new_and_awaited_nodes_are_asked_between_full_polls() {
+        let (host, awaited) = (CountingHost::default(), watch::Sender::default());
+        host.members.send_replace(vec!["a", "b"]);
+        let nodes = watch::Sender::new(host.ask_nodes(NodeAnswers::new()).await);
+        let asked_within = async |duration| {
+            sleep(duration).await;
+            std::mem::take(&mut *host.asked.lock())
+        };
+        let check = async {
+            assert_eq!(asked_within(MIN_POLL_INTERVAL).await, ["a", "b"]);
+            host.members.send_replace(vec!["a", "b", "c"]);
+            assert_eq!(asked_within(IDLE_POLL_INTERVAL / 2).await, ["c"]);
+            awaited.send_replace(BTreeSet::from(["b".to_owned()]));
+            assert_eq!(asked_within(MIN_POLL_INTERVAL * 2).await, ["b", "b"]);
+            awaited.send_replace(BTreeSet::new());
+            assert_eq!(asked_within(IDLE_POLL_INTERVAL / 2).await, ["a", "b", "c"]);
+        };
+        tokio::select! {
+            () = poll_nodes(&host, &nodes, awaited.subscribe()) => unreachable!(),
+            () = check => {}
+        }
+    }
 }
