@@ -133,6 +133,12 @@ impl<R: TableRow> RowCache<R> {
         self.rows.values()
     }
 
+    /// A rule that looks at all rows for each object would cost quadratically.
+    pub fn rows_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a R> {
+        let rows = self.rows.range((namespace.to_owned(), String::new())..);
+        rows.take_while(move |(key, _)| key.0 == namespace).map(|(_, row)| row)
+    }
+
     pub fn get(&self, namespace: &str, name: &str) -> Option<&R> {
         self.rows.get(&(namespace.to_owned(), name.to_owned()))
     }
@@ -223,33 +229,34 @@ impl ClusterCache {
         job.map_or_else(|| ObjectKey::new(&owner.kind, &pod.namespace, &owner.name), JobRow::workload_key)
     }
 
-    pub(crate) fn workloads_of_service(
-        &self,
-        service: &ServiceRow,
-    ) -> impl Iterator<Item = &ReplicatedWorkload> {
-        self.replicated_workloads().filter(|row| {
-            row.namespace == service.namespace
-                && contains_labels(service.selector.as_ref(), row.pod_labels.as_ref())
-        })
+    pub fn workloads_of_service<'a>(
+        &'a self,
+        service: &'a ServiceRow,
+    ) -> impl Iterator<Item = &'a ReplicatedWorkload> {
+        let deployments = self.deployments.rows_in(&service.namespace).map(|row| &row.0);
+        deployments
+            .chain(self.stateful_sets.rows_in(&service.namespace).map(|row| &row.0))
+            .chain(self.daemon_sets.rows_in(&service.namespace).map(|row| &row.0))
+            .filter(|row| contains_labels(service.selector.as_ref(), row.pod_labels.as_ref()))
     }
 
     pub(crate) fn has_ready_endpoints(&self, service: &ServiceRow) -> bool {
-        self.endpoint_slices.rows().any(|slice| {
+        self.endpoint_slices.rows_in(&service.namespace).any(|slice| {
+            // In a slice that was written by hand, the ports can have other names.
+            let has_port = || slice.port_names.iter().any(|name| service.port_names.contains(name));
             slice.has_ready_endpoints
                 && slice.service_name == service.name
-                && slice.namespace == service.namespace
-// In a slice that was written by hand, the ports can have other names.
-&& (service.selector.is_some() || slice.port_names.iter().any(|name| service.port_names.contains(name)))
+                && (service.selector.is_some() || has_port())
         })
     }
 
     /// The pods that use a claim, and have no node yet.
-    pub(crate) fn pods_waiting_for_claim(&self, claim: &ClaimRow) -> impl Iterator<Item = &PodRow> {
-        self.pods.rows().filter(|pod| {
-            pod.node_name.is_empty()
-                && pod.namespace == claim.namespace
-                && pod.claim_names.contains(&claim.name)
-        })
+    pub(crate) fn pods_waiting_for_claim<'a>(
+        &'a self,
+        claim: &'a ClaimRow,
+    ) -> impl Iterator<Item = &'a PodRow> {
+        let pods = self.pods.rows_in(&claim.namespace);
+        pods.filter(|pod| pod.node_name.is_empty() && pod.claim_names.contains(&claim.name))
     }
 
     /// Whether the list of nodes lacks a node. An empty name stands for no node.

@@ -133,8 +133,7 @@ impl PageData {
         let (raft, machines) = (self.raft_status(), self.0.machine_cache.borrow());
         let cache = self.0.watcher.cache();
         let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
-        let mut pods = cache.pods.rows();
-        let pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?;
+        let pod = cache.pods.get(namespace, name).ok_or(error)?;
         let mut pod = cache.correct_pod_status(pod).into_owned();
         pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines, Timestamp::now())
             .or_else(|| explain_pod(&pod, &cache, &EventIndex::new(&cache)));

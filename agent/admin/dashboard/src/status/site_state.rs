@@ -113,7 +113,7 @@ fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache) -> SiteState {
         return SiteState::Down;
     };
     // Endpoints can stay ready although the node of their pods is not ready or gone.
-    let pods = cache.pods.rows().filter(|pod| pod.namespace == service.namespace && pod.is_active());
+    let pods = cache.pods.rows_in(&service.namespace).filter(|pod| pod.is_active());
     let pods = pods.filter(|pod| {
         service.selector.is_some() && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
     });
@@ -121,15 +121,13 @@ fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache) -> SiteState {
     if !lost_pods.is_empty() && !other_pods.iter().any(|pod| pod.is_ready) {
         return SiteState::Down;
     }
-    let mut slices = cache.endpoint_slices.rows().filter(|slice| slice.has_ready_endpoints);
-    let mut workloads = cache
-        .replicated_workloads()
-        .filter(|row| row.namespace == service.namespace && row.desired_replicas == 0);
-    if slices.any(|slice| slice.namespace == service.namespace && slice.service_name == service.name) {
+    let mut slices =
+        cache.endpoint_slices.rows_in(&service.namespace).filter(|slice| slice.has_ready_endpoints);
+    if slices.any(|slice| slice.service_name == service.name) {
         SiteState::Ready
     } else if service.selector.is_none() {
         SiteState::Unknown
-    } else if workloads.any(|row| contains_labels(service.selector.as_ref(), row.pod_labels.as_ref())) {
+    } else if cache.workloads_of_service(service).any(|row| row.desired_replicas == 0) {
         SiteState::Stopped
     } else {
         SiteState::Down

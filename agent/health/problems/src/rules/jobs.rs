@@ -132,8 +132,7 @@ fn judge_single_job(job: &JobRow, sources: &ProblemSources<'_>) -> Option<Diagno
 
 /// A Job cannot be changed, so owners repeat it under a name such as `import-2` or `import-retry`, and leave the failed Job.
 fn has_later_success(failed: &JobRow, cache: &ClusterCache) -> bool {
-    let mut jobs =
-        cache.jobs.rows().filter(|job| job.namespace == failed.namespace && job.cron_job_name.is_none());
+    let mut jobs = cache.jobs.rows_in(&failed.namespace).filter(|job| job.cron_job_name.is_none());
     let stem = failed.name.trim_end_matches(|letter: char| letter.is_ascii_digit() || letter == '-');
     jobs.any(|job| {
         job.name.starts_with(stem)

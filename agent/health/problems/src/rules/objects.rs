@@ -77,11 +77,8 @@ pub(super) fn add_service_problems(problems: &mut ProblemCollector, sources: &Pr
             }
             continue;
         }
-        let is_selected = |pod: &&PodRow| {
-            pod.namespace == service.namespace
-                && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
-        };
-        let mut pods: Vec<&PodRow> = cache.pods.rows().filter(is_selected).collect();
+        let is_selected = |pod: &&PodRow| contains_labels(service.selector.as_ref(), pod.labels.as_ref());
+        let mut pods: Vec<&PodRow> = cache.pods.rows_in(&service.namespace).filter(is_selected).collect();
         // A replacement can fail for another reason than the pod that it replaces.
         pods.sort_by_key(|pod| (!pod.is_active(), pod.is_terminating()));
         let workloads = || cache.workloads_of_service(service).map(|row| row.key());
@@ -114,7 +111,7 @@ fn severity_without_endpoints(service: &ServiceRow, cache: &ClusterCache) -> Pro
 }
 
 fn has_site(service: &ServiceRow, cache: &ClusterCache) -> bool {
-    let ingresses = cache.ingresses.rows().filter(|ingress| ingress.namespace == service.namespace);
+    let ingresses = cache.ingresses.rows_in(&service.namespace);
     let mut route_backends = cache.http_routes.rows().flat_map(|route| &route.backend_services);
     ingresses.flat_map(|ingress| &ingress.backends).any(|backend| backend.service_name == service.name)
         || route_backends.any(|(namespace, name)| *namespace == service.namespace && *name == service.name)

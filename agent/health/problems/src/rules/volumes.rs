@@ -16,7 +16,7 @@ pub(super) fn add_stopped_writers(problems: &mut ProblemCollector, sources: &Pro
         sources.machines.object_faults().filter(|(_, fault)| fault.is(ProblemKind::VolumeExceedsClaim))
     {
         let cause = add_reported_problem(problems, node, fault);
-        let pods = sources.cache.pods.rows().filter(|pod| pod.namespace == fault.namespace);
+        let pods = sources.cache.pods.rows_in(&fault.namespace);
         for pod in pods.filter(|pod| pod.claim_names.contains(&fault.name)) {
             add_pod_with_workload(problems, cause, sources, pod);
         }
