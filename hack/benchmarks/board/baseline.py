@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks import api
-from benchmarks.board import power_cut
+from benchmarks.board import idle_leader, power_cut
 from benchmarks.board.control_planes import record_step
 from benchmarks.cluster import process_usage
 from benchmarks.harness import lab
@@ -20,6 +20,7 @@ PREVIOUS = "previous release"
 MAX_ROUNDS = 7
 MAX_POWER_CUTS = 3
 MAX_IDLE_ROUNDS = 5
+MAX_IDLE_MINUTES = 3
 # Most periodic checks of a node run every 30 s or more often.
 IDLE_SECONDS = 30
 IDLE_HEAP_ROW = "anonymous memory of an idle node, MiB"
@@ -59,6 +60,18 @@ def compare_idle_nodes(results: Comparison) -> None:
         results.add("CPU of an idle node, % of one core", side, 100 * (usage["cpu"] - cpu_before[side]) / IDLE_SECONDS)
 
 
+def compare_idle_leaders(results: Comparison, rounds: int) -> None:
+    for side in (BRAMBLE, PREVIOUS):
+        with selected_cluster(side):
+            power_cut.create_sites()
+    time.sleep(IDLE_SECONDS)
+    for number in range(rounds):
+        for side in alternate_order((BRAMBLE, PREVIOUS), number):
+            with selected_cluster(side):
+                for row, value in idle_leader.measure_idle_leader().items():
+                    results.add(row, side, value)
+
+
 def compare_api(results: Comparison, client: Path, rounds: int) -> None:
     benchmark = api.ApiBenchmark(client, {}, results)
     for side in (BRAMBLE, PREVIOUS):
@@ -90,7 +103,7 @@ def has_fallen_behind(results: Comparison, row: str) -> bool:
 
 def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     """This version and the previous release take turns in the first steps of the [API benchmark](#api), and in the
-    [power cut of three modelled boards](#on-the-model-of-a-pi-3). Each round of the idle rows measures the agent and the
+    [power cut of three modelled boards](#on-the-model-of-a-pi-3). Each round of the rows for an idle node measures the agent and the
     forwarder of two new nodes, one minute after their start.
 
     The benchmark judges the anonymous memory of an idle node, the rates of the API, the time of a list and the time after the
@@ -106,6 +119,8 @@ def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     for number in range(min(args.rounds, MAX_IDLE_ROUNDS)):
         with both_clusters({side: agents[side] for side in alternate_order(agents, number)}, "--nodes", "1"):
             compare_idle_nodes(results)
+    with both_clusters(agents, "--nodes", "3"):
+        compare_idle_leaders(results, min(args.rounds, MAX_IDLE_MINUTES))
     with both_clusters(agents, "--nodes", "1"):
         compare_api(results, client, min(args.rounds, MAX_ROUNDS))
     with both_clusters(agents, "--board", args.board):

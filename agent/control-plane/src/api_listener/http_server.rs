@@ -25,8 +25,9 @@ pub(super) const MAX_BUFFER_BYTES: usize = 128 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Longest wait for the first byte, a TLS handshake or the first HTTP request.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval and timeout of HTTP/2 pings, which detect clients that vanished.
-const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// HTTP/2 pings detect a client whose process hangs. They can be rare, because TCP detects a machine that has vanished.
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
+const HTTP2_PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response on a refused connection waits this long. A client that ignores `Retry-After` would otherwise keep the
 /// processor busy with TLS handshakes.
@@ -101,8 +102,8 @@ where
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .keep_alive_timeout(HTTP2_KEEP_ALIVE)
+        .keep_alive_interval(HTTP2_PING_INTERVAL)
+        .keep_alive_timeout(HTTP2_PING_TIMEOUT)
         .max_send_buf_size(MAX_BUFFER_BYTES)
         .max_concurrent_streams(max_streams);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);

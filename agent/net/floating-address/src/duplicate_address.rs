@@ -32,6 +32,7 @@ pub async fn defend_node_address(
     let (netlink, address) = (Netlink::open()?, IpAddr::V4(own_address));
     let link = netlink.read_link(address).await?;
     let sockets = LinkSockets::open(link.index, false)?;
+    sockets.keep_only_replies_and_messages(NOTICE_PREFIX[0])?;
     // No machine has the address of the network. A machine that answers for it is an ARP proxy, as in clouds.
     let Some(unused) =
         link.networks().find(|network| network.contains(&address)).map(|network| network.network())

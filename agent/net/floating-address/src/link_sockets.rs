@@ -31,6 +31,10 @@ const NEIGHBOUR_ADVERTISEMENT_FILTER: [SockFilter; 6] = [
     SockFilter::new(RETURN, 0, 0, 0),
 ];
 
+/// The offset of the low byte of an ARP packet's operation in its frame.
+const ARP_OPERATION_OFFSET: u32 = 21;
+const ARP_REPLY: u8 = 2;
+
 pub(crate) struct LinkSockets {
     index: u32,
     has_ipv6: bool,
@@ -46,6 +50,24 @@ impl LinkSockets {
         let sockets = types.map(|ether_type| open_socket(index, ether_type)).collect::<io::Result<_>>();
         let sockets = sockets.map_err(AddressError::socket("open a packet socket"))?;
         Ok(Self { index, has_ipv6, is_promiscuous: false, sockets })
+    }
+
+    /// Lets the kernel drop all frames except ARP replies and the messages that begin with this byte. Otherwise each ARP
+    /// request in the network, and each message of an election, would wake the receiver.
+    pub(crate) fn keep_only_replies_and_messages(&self, first_byte: u8) -> Result<(), AddressError> {
+        let rules = [(Ethernet2Header::LEN as u32, first_byte), (ARP_OPERATION_OFFSET, ARP_REPLY)];
+        for (socket, (offset, value)) in self.sockets.iter().zip(rules) {
+            let filter = [
+                SockFilter::new(LOAD_BYTE, 0, 0, offset),
+                SockFilter::new(JUMP_IF_EQUAL, 0, 1, value.into()),
+                SockFilter::new(RETURN, 0, 0, u32::MAX),
+                SockFilter::new(RETURN, 0, 0, 0),
+            ];
+            SockRef::from(socket)
+                .attach_filter(&filter)
+                .map_err(AddressError::socket("filter a packet socket"))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn is_open_for(&self, index: u32, has_ipv6: bool) -> bool {
