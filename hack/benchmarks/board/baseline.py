@@ -103,8 +103,8 @@ def has_fallen_behind(results: Comparison, row: str) -> bool:
 
 def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     """This version and the previous release take turns in the first steps of the [API benchmark](#api), and in the
-    [power cut of three modelled boards](#on-the-model-of-a-pi-3). Each round of the rows for an idle node measures the agent and the
-    forwarder of two new nodes, one minute after their start.
+    [power cut of three modelled boards](#on-the-model-of-a-pi-3). Each round of the rows for an idle node measures the agent
+    and the forwarder of two new nodes, one minute after their start.
 
     The benchmark judges the anonymous memory of an idle node, the rates of the API, the time of a list and the time after the
     power cut. It fails if a median is worse than the previous release's median by more than that release's range.
