@@ -174,14 +174,16 @@ impl StatusWriter {
                     }
                 }
             }
+            let next_update_at = routes.next_update_time(CHANGE_DELAY);
             tokio::select! {
                 Some(()) = route_changes.next() => {}
                 Some(()) = self.changes.next() => {}
                 () = self.secrets.wait_for_change() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             }
+            let pause = sleep_until(next_update_at.max(Instant::now() + CHANGE_DELAY));
             // The stores are only updated while their streams are polled.
-            select(&mut *route_changes, &mut self.changes).take_until(sleep(CHANGE_DELAY)).count().await;
+            select(&mut *route_changes, &mut self.changes).take_until(pause).count().await;
         }
     }
 

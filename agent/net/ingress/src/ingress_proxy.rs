@@ -39,7 +39,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::EVENT_COMPONENT;
@@ -52,13 +52,11 @@ use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
 use crate::translate::routing_builder::{RoutingBuilder, RoutingOutput};
 use crate::translate::traefik::objects::TraefikKind;
-use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
+use crate::watches::object_watch::{NODE_CHANGE_DELAY, RouteObjectWatch, RouteObjects};
 use crate::watches::port_claims::find_port_claims;
 use crate::watches::secret_watches::SecretWatches;
 use crate::watches::watched_store::start_watch;
 
-/// Changes within this time lead to one new table, since a rollout changes many objects.
-const CHANGE_DELAY: Duration = Duration::from_millis(20);
 /// How long the start waits for Secrets, which may be unavailable, if no earlier process runs.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API has to be available without interruption before a process takes over with an incomplete table. A
@@ -153,6 +151,7 @@ pub async fn run_ingress_proxy(
         connections,
         selector,
         is_table_outdated: true,
+        next_table_at: Instant::now(),
         has_pending_lists: false,
         has_unread_objects: false,
         listeners: PortListeners::new(handler.clone(), default_certificate, connection_limiter),
@@ -254,6 +253,7 @@ struct TableUpdater {
     selector: Arc<EndpointSelector>,
     /// Whether objects have changed since the table was built.
     is_table_outdated: bool,
+    next_table_at: Instant,
     /// Whether the table was built before all kinds of the Gateway API were listed.
     has_pending_lists: bool,
     /// Whether the table was built before all its Secrets were read.
@@ -280,7 +280,7 @@ impl TableUpdater {
         let more_changes = async { while self.objects.changes.next().await.is_some() {} };
         tokio::select! {
             () = more_changes => Err(IngressProxyError::WatchEnded),
-            () = sleep(CHANGE_DELAY) => Ok(()),
+            () = sleep_until(self.next_table_at.max(Instant::now() + NODE_CHANGE_DELAY)) => Ok(()),
         }
     }
 
@@ -329,6 +329,7 @@ impl TableUpdater {
         self.listeners
             .set_trusted_proxies([&self.config.trusted_proxies[..], &table.trusted_proxies].concat());
         self.table.send_replace(Arc::new(table));
+        self.next_table_at = routes.next_update_time(NODE_CHANGE_DELAY);
     }
 
     /// Takes the listening sockets of an earlier process, and its place at the control socket.

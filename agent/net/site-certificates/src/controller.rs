@@ -43,6 +43,10 @@ const HOME_CA_CONFIG_MAP: &str = "bramble-home-ca.crt";
 const SETTINGS_RESTORE_DELAY: Duration = Duration::from_secs(5);
 /// The objects of one applied file arrive within this time.
 const SETTLE_DELAY: Duration = Duration::from_millis(200);
+/// Each pass can write the list of all certificates, so the pause before the next pass grows with that list.
+const PAUSE_PER_DEPENDENCY: Duration = Duration::from_millis(10);
+/// The CA's challenges wait for a pass too.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// Certificates become due, and clocks are set, without an event.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -182,13 +186,14 @@ impl CertificateController {
                     retry_delay = Some(backoff.next_delay());
                 }
             }
+            let pause = sleep(MAX_PAUSE.min(PAUSE_PER_DEPENDENCY * dependencies.store_keys.len() as u32));
             tokio::select! {
                 () = dependencies.wait_for_change(&*self.kv, revision) => {}
                 Ok(()) = progress.changed() => {}
                 Ok(()) = members.changed() => {}
                 () = sleep(retry_delay.unwrap_or_default()), if retry_delay.is_some() => {}
             }
-            sleep(SETTLE_DELAY).await;
+            tokio::join!(pause, sleep(SETTLE_DELAY));
         }
     }
 

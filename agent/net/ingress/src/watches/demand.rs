@@ -6,11 +6,12 @@ use api_client::ApiClient;
 use futures::StreamExt;
 use ingress_server::IngressPorts;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::translate::gateway::routes::served_gateways;
 use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::host_claims::find_local_hosts;
-use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
+use crate::watches::object_watch::{NODE_CHANGE_DELAY, RouteObjectWatch, RouteObjects};
 
 /// Publishes the ports that the routes and Gateways of this controller ask for. Without any, no process is needed. Also
 /// publishes the served hosts that end in `.local`. Both values are `None` until the API has answered.
@@ -21,9 +22,13 @@ pub async fn watch_ingress_demand(
     local_hosts: watch::Sender<Option<BTreeSet<String>>>,
 ) {
     let (objects, mut changes) = RouteObjectWatch::start(&client, &[TraefikKind::IngressRoute]);
+    let mut next_update_at = Instant::now();
     loop {
         tokio::select! {
-            change = changes.next() => if change.is_none() { return },
+            change = changes.next() => match change {
+                Some(()) => drop(changes.by_ref().take_until(sleep_until(next_update_at)).count().await),
+                None => return,
+            },
             () = client.progress().wait_until_checkpoint_is_due() => {}
         }
         let checkpoint = client.progress().checkpoint();
@@ -31,6 +36,8 @@ pub async fn watch_ingress_demand(
             .current_objects()
             // A pending list may contain the Gateways that the running process serves.
             .filter(|objects| !(objects.is_empty() && objects.gateways.has_pending_lists));
+        next_update_at =
+            current.as_ref().map_or(next_update_at, |objects| objects.next_update_time(NODE_CHANGE_DELAY));
         let hosts = current.as_ref().map(find_local_hosts);
         local_hosts.send_if_modified(|value| std::mem::replace(value, hosts) != *value);
         let ports = current.map(|objects| requested_ports(&objects, ingress_ports));

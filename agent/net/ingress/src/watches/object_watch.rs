@@ -1,6 +1,7 @@
 //! Watches of the objects that define routes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
@@ -9,6 +10,7 @@ use futures::stream::{BoxStream, select_all, unfold};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use resources::rules::ingress_classes::IngressOwner;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::translate::gateway::objects::{GatewayObjects, watch_gateway_objects};
@@ -23,6 +25,13 @@ use crate::translate::traefik::routes::{add_traefik_objects, refuse_requests_pro
 use crate::translate::traefik::tls::add_tls_settings;
 use crate::watches::traefik_watch::TraefikWatch;
 use crate::watches::watched_store::start_watch;
+
+/// Changes within this time lead to one update on a node, since a rollout changes many objects.
+pub(crate) const NODE_CHANGE_DELAY: Duration = Duration::from_millis(20);
+/// The pause between two updates grows by its shortest length for each this many routes.
+const ROUTES_PER_PAUSE: usize = 15;
+/// Keeps a node's pause at half a second, because a pod that has ended gets requests until the next update.
+const MAX_PAUSE_FACTOR: usize = 25;
 
 /// The objects with which users define routes.
 #[derive(Debug)]
@@ -69,6 +78,14 @@ impl RouteObjects {
         add_tls_settings(builder, &self.classes);
         report_class_parameters(builder, &self.classes);
         report_other_classes(builder, self.ingresses.iter().chain(&self.unserved_ingresses), &self.classes);
+    }
+
+    /// Returns when the next update may begin. An update reads all routes, so with a fixed pause, the installation of ten times
+    /// as many sites would cost a hundred times as much.
+    pub fn next_update_time(&self, shortest_pause: Duration) -> Instant {
+        let gateway_routes = self.gateways.http_routes.len() + self.gateways.grpc_routes.len();
+        let count = self.ingresses.len() + self.traefik.all_routes().count() + gateway_routes;
+        Instant::now() + shortest_pause * (count / ROUTES_PER_PAUSE).clamp(1, MAX_PAUSE_FACTOR) as u32
     }
 
     /// Whether a node has to serve anything.
