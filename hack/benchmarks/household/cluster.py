@@ -112,9 +112,6 @@ class HouseholdCluster:
     def set_up(self) -> None:
         print(f"setting up {self.household.size}", file=sys.stderr, flush=True)
         self.write_files()
-        nas = f"{lab.lan_address(1)}:8000"
-        server = lab.in_lan(REST_SERVER, "--no-auth", "--path", lab.CLUSTER.directory / "nas", "--listen", nas)
-        subprocess.Popen(server, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.run_steps(
             "lab: 4 --start",
             "mkdir {shared}",
@@ -127,15 +124,20 @@ class HouseholdCluster:
         )
         self.fill_volumes()
         self.sign_in_laptop()
+        self.run_steps("until: kube-config volume verify", "until: kube-config info --json | grep Deployment/default/")
+        self.find_names()
+
+    def make_backups(self) -> None:
+        nas = f"{lab.lan_address(1)}:8000"
+        server = lab.in_lan(REST_SERVER, "--no-auth", "--path", lab.CLUSTER.directory / "nas", "--listen", nas)
+        subprocess.Popen(server, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.run_steps(
-            "until: kube-config volume verify",
+            f"until: laptop: curl {nas}",
             f"kube-config auto-backup enable rest:http://{nas}/ --at $(date -d -1hour +%R)",
             "kube-config auto-backup key | tee recovery-key.txt > {shared}/recovery-key.txt",
             "kube-config backup --volumes {shared}/volumes.backup",
             "4: cp -r {shared}/. .",
-            "until: kube-config info --json | grep Deployment/default/",
         )
-        self.find_names()
 
     def find_names(self) -> None:
         """Adds the variables whose values the cluster chooses."""

@@ -68,6 +68,9 @@ def measure_household(args: argparse.Namespace, size: HouseholdSize, operations:
         cluster = HouseholdCluster(Household(args.seed, size))
         try:
             cluster.set_up()
+            # The first backup takes minutes in the larger household.
+            if any(re.search("backup|restore", str(operation)) for operation in operations):
+                cluster.make_backups()
         except StepError as error:
             sys.exit(f"cannot set up the household: {error}")
         return measure_operations(cluster, operations, min(args.rounds, MAX_ROUNDS))
