@@ -54,6 +54,9 @@ DISABLE_BACKUPS = "kube-config auto-backup disable --yes"
 # No site is in this domain, so nothing is ordered.
 ENABLE_ACME = "kube-config certificates enable --agree-to-terms --domain example.org --directory https://{laptop}:14000/dir"
 DISABLE_ACME = "kube-config certificates disable"
+# The leader encrypts the Secrets again up to a minute after the command. `kube-config info` would cost more than that work.
+AGENT_INFO = "curl -s --unix-socket /run/bramble/agent.sock http://agent/info"
+WAIT_FOR_NEW_KEY = f"""until {AGENT_INFO} | grep -q '"Secrets are encrypted"'; do sleep 2; done"""
 PODS_RUN = "until: test $(kubectl get pods -A --no-headers | grep -c '1/1 *Running') = {pod_count}"
 
 PAGES = [
@@ -165,7 +168,7 @@ KUBE_CONFIG = [
     Operation("kube-config backup state.backup --yes"),
     Operation("kube-config backup --volumes volumes.backup --yes"),
     Operation("kube-config restore --check {shared}/volumes.backup"),
-    change("kube-config rotate-keys"),
+    change(f"kube-config rotate-keys && {WAIT_FOR_NEW_KEY}"),
     change(JOIN_SPARE_NODE, JOIN_TOKEN, (SPARE_NODE_IS_READY, REMOVE_SPARE_NODE)),
     change(REMOVE_SPARE_NODE, (*JOIN_TOKEN, JOIN_SPARE_NODE, SPARE_NODE_IS_READY)),
     change("kube-config revoke-node node4 --yes", (*JOIN_TOKEN, JOIN_SPARE_NODE, SPARE_NODE_IS_READY), WIPE_SPARE_NODE),

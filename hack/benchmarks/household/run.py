@@ -80,7 +80,7 @@ def compare_costs(steps: list[str], usual: Costs, larger: Costs, checks_times: b
     lines = [f"| usual → ten times the size | {' | '.join(COLUMNS)} |", "|---" * (len(COLUMNS) + 1) + "|"]
     missed: list[str] = []
     for step in steps:
-        name = step.split(" || ")[0]
+        name = re.split(r" \|\| | && until ", step)[0]
         if step not in usual or step not in larger:
             missed.append(f"`{name}` has failed.")
             continue
