@@ -111,8 +111,8 @@ def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
     The rows without the word "anonymous" include the mapped pages of the program, which Linux can reclaim.
 
     This version does more work for each pod than commit a33e4d3e. The leader always watches all pods for the list of problems,
-    and each pod gets default tolerations. Each object of a JSON response is searched for unset fields that Python clients need,
-    which takes about 3 µs. In a profile of creations, the watch takes about a tenth of the time."""
+    and each pod gets default tolerations. The first JSON list after a write searches the object for unset fields that Python
+    clients need. In a profile of creations, the watch takes about a tenth of the time."""
     previous = args.baseline or lab.run_command("hack/old-agent", "--release").strip()
     agents, client = {BRAMBLE: args.bin, PREVIOUS: previous}, load_generator("api-bench", args.client)
     results = Comparison(peer=PREVIOUS)

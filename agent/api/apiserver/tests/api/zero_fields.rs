@@ -34,6 +34,20 @@ async fn users_get_an_empty_last_state_and_components_get_the_stored_status() {
 }
 
 #[tokio::test]
+async fn repeated_lists_follow_a_change_that_keeps_the_length_of_the_object() {
+    let server = TestApiServer::new().await;
+    server.create_object(PODS_PATH, pod_manifest("web")).await;
+    // The fields have the same length, so the objects differ only in the zero that they lack.
+    for status in [json!({"name": "main", "image": "12"}), json!({"name": "main", "ready": true})] {
+        let patch = json!({"status": {"containerStatuses": [status]}});
+        let pod = server.patch(&format!("{PODS_PATH}/web/status"), "merge", patch).await.expect_code(200);
+        for _ in 0..2 {
+            assert_eq!(server.get(PODS_PATH).await.body["items"][0]["status"], pod["status"]);
+        }
+    }
+}
+
+#[tokio::test]
 async fn zeros_that_a_client_sends_back_do_not_change_a_template() {
     let server = TestApiServer::new().await;
     let mut deployment = deployment_manifest("web");

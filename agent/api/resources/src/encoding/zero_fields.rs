@@ -15,27 +15,34 @@ use crate::schema::{FieldPresence, SchemaField, StructuralSchema, ValueType, bui
 /// These fields are large, and validation requires all parts of them that Go always writes.
 const SKIPPED_FIELDS: [&str; 2] = ["metadata", "openAPIV3Schema"];
 
-/// Adds the missing zeros to the compact JSON of an object, which is the part of `json` from `start` on. Only objects of
-/// built-in kinds change.
-pub fn insert_zero_fields(api_version: &str, kind: &str, json: &mut Vec<u8>, start: usize) {
-    let Some(message) = builtin::find_kind(api_version, kind) else { return };
-    let object = JsonCursor::new(&json[start..]);
-    let mut finder = MissingZeroFinder { object, cursor: object, missing: Vec::new() };
-    if finder.visit_value(&message.schema).is_none() || finder.missing.is_empty() {
-        return;
+/// The zeros that the compact JSON of an object lacks, each with the offset of the brace that closes its parent.
+#[derive(Default)]
+pub struct MissingZeroFields(Box<[(usize, &'static SchemaField)]>);
+
+impl MissingZeroFields {
+    /// Only objects of built-in kinds lack zeros.
+    pub fn find(api_version: &str, kind: &str, json: &[u8]) -> Self {
+        let Some(message) = builtin::find_kind(api_version, kind) else { return Self::default() };
+        let object = JsonCursor::new(json);
+        let mut finder = MissingZeroFinder { object, cursor: object, missing: Vec::new() };
+        finder.visit_value(&message.schema).map_or_else(Self::default, |()| Self(finder.missing.into()))
     }
-    let missing = finder.missing;
-    let original = json.split_off(start);
-    let mut copied_length = 0;
-    for (offset, field) in missing {
-        json.extend_from_slice(&original[copied_length..offset]);
-        copied_length = offset;
-        write_zero_field(field, json);
+
+    /// Adds the zeros to the object in which they were found, which is the part of `json` from `start` on.
+    pub fn insert_into(&self, json: &mut Vec<u8>, start: usize) {
+        let Some(&(first_offset, _)) = self.0.first() else { return };
+        let rest = json.split_off(start + first_offset);
+        let mut copied_length = 0;
+        for (offset, field) in &self.0 {
+            json.extend_from_slice(&rest[copied_length..offset - first_offset]);
+            copied_length = offset - first_offset;
+            write_zero_field(field, json);
+        }
+        json.extend_from_slice(&rest[copied_length..]);
     }
-    json.extend_from_slice(&original[copied_length..]);
 }
 
-/// Same as [`insert_zero_fields`] for a parsed object.
+/// Adds the missing zeros to a parsed object.
 pub fn with_zero_fields(object: &Value) -> Cow<'_, Value> {
     let (api_version, kind) = (str_at(object, "/apiVersion"), str_at(object, "/kind"));
     if builtin::find_kind(api_version, kind).is_none() {
@@ -43,7 +50,7 @@ pub fn with_zero_fields(object: &Value) -> Cow<'_, Value> {
     }
     let mut json = serde_json::to_vec(object).unwrap_or_default();
     let original_length = json.len();
-    insert_zero_fields(api_version, kind, &mut json, 0);
+    MissingZeroFields::find(api_version, kind, &json).insert_into(&mut json, 0);
     if json.len() == original_length {
         return Cow::Borrowed(object);
     }
@@ -129,7 +136,7 @@ fn write_zero_field(field: &SchemaField, json: &mut Vec<u8>) {
 struct MissingZeroFinder<'j> {
     object: JsonCursor<'j>,
     cursor: JsonCursor<'j>,
-    /// Each missing field, with the offset of the brace that closes its parent. The offsets ascend.
+    /// The offsets ascend.
     missing: Vec<(usize, &'static SchemaField)>,
 }
 

@@ -10,3 +10,4 @@ pub(crate) mod responses;
 pub(crate) mod unread_responses;
 pub(crate) mod watch_response;
 pub(crate) mod websocket;
+mod zero_field_cache;

@@ -9,13 +9,14 @@ use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use resources::KindDescriptor;
 use resources::encoding::protobuf;
-use resources::encoding::zero_fields::{insert_zero_fields, with_zero_fields};
+use resources::encoding::zero_fields::{MissingZeroFields, with_zero_fields};
 use resources::table::{IncludeObject, META_API_VERSION, build_table, to_partial_object_metadata};
 use serde_json::{Value, json};
 use store::{KvRecord, Revision};
 use sys::unix_now;
 
 use super::field_order::OrderedJson;
+use super::zero_field_cache::insert_zero_fields;
 use crate::object::{self};
 use crate::request::{QueryParams, RequestContext};
 use crate::status::{Result, Status};
@@ -127,7 +128,7 @@ impl ResponseFormat {
         Ok(format)
     }
 
-    /// Appends a stored object as compact JSON.
+    /// Appends a stored object as compact JSON, for a list or a watch.
     pub fn write_record(
         &self,
         kind: &KindDescriptor,
@@ -138,7 +139,7 @@ impl ResponseFormat {
         let start = out.len();
         write_record_json(kind, record, revision, out)?;
         if self.has_zero_fields {
-            insert_zero_fields(&kind.api_version(), &kind.kind, out, start);
+            insert_zero_fields(kind, record, out, start);
         }
         Ok(())
     }
@@ -244,7 +245,11 @@ impl ResponseFormat {
         record: &KvRecord,
     ) -> Result<Response<Body>> {
         let mut bytes = Vec::with_capacity(record.value.len() + RESOURCE_VERSION_OVERHEAD);
-        self.write_record(kind, record, record.mod_revision, &mut bytes)?;
+        write_record_json(kind, record, record.mod_revision, &mut bytes)?;
+        // The cache of `write_record` would fill with versions that no client reads again.
+        if self.has_zero_fields {
+            MissingZeroFields::find(&kind.api_version(), &kind.kind, &bytes).insert_into(&mut bytes, 0);
+        }
         bytes.push(b'\n');
         let mut response = empty_response(code, "application/json");
         self.set_body(&mut response, bytes);
