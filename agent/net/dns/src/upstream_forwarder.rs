@@ -215,9 +215,9 @@ impl ServerSelector {
         if results.iter().flatten().flatten().any(|response| response.has_answers()) {
             return unicast.await;
         }
-        let Ok(_permit) = timeout(MULTICAST_PERMIT_TIMEOUT, self.multicast_permits.acquire()).await else {
-            return unicast.await;
-        };
+        // Without a multicast, the router's NXDOMAIN would be wrong for a device that exists.
+        let permit = timeout(MULTICAST_PERMIT_TIMEOUT, self.multicast_permits.acquire()).await;
+        let _permit = permit.map_err(|_| ForwardError::NoResponse)?;
         let addresses = look_up_by_multicast(own_address, &name).await.unwrap_or_default();
         if addresses.is_empty() {
             return unicast.await;

@@ -39,7 +39,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::EVENT_COMPONENT;
@@ -52,7 +52,9 @@ use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
 use crate::translate::routing_builder::{RoutingBuilder, RoutingOutput};
 use crate::translate::traefik::objects::TraefikKind;
-use crate::watches::object_watch::{NODE_CHANGE_DELAY, RouteObjectWatch, RouteObjects};
+use crate::watches::object_watch::{
+    NODE_CHANGE_DELAY, RouteObjectWatch, RouteObjects, has_changed_used_slice,
+};
 use crate::watches::port_claims::find_port_claims;
 use crate::watches::secret_watches::SecretWatches;
 use crate::watches::watched_store::start_watch;
@@ -152,6 +154,7 @@ pub async fn run_ingress_proxy(
         selector,
         is_table_outdated: true,
         next_table_at: Instant::now(),
+        table_slices: Vec::new(),
         has_pending_lists: false,
         has_unread_objects: false,
         listeners: PortListeners::new(handler.clone(), default_certificate, connection_limiter),
@@ -254,6 +257,8 @@ struct TableUpdater {
     /// Whether objects have changed since the table was built.
     is_table_outdated: bool,
     next_table_at: Instant,
+    /// The slices from which the table was built.
+    table_slices: Vec<Arc<EndpointSlice>>,
     /// Whether the table was built before all kinds of the Gateway API were listed.
     has_pending_lists: bool,
     /// Whether the table was built before all its Secrets were read.
@@ -277,10 +282,17 @@ impl TableUpdater {
         }
         // The wait for more changes can be interrupted.
         self.is_table_outdated = true;
-        let more_changes = async { while self.objects.changes.next().await.is_some() {} };
-        tokio::select! {
-            () = more_changes => Err(IngressProxyError::WatchEnded),
-            () = sleep_until(self.next_table_at.max(Instant::now() + NODE_CHANGE_DELAY)) => Ok(()),
+        loop {
+            let more_changes = async { while self.objects.changes.next().await.is_some() {} };
+            if timeout(NODE_CHANGE_DELAY, more_changes).await.is_ok() {
+                return Err(IngressProxyError::WatchEnded);
+            }
+            // In a rollout, requests to the old pod would fail during a long pause.
+            if Instant::now() >= self.next_table_at
+                || has_changed_used_slice(&self.table_slices, &self.objects.slices.state())
+            {
+                return Ok(());
+            }
         }
     }
 
@@ -329,7 +341,7 @@ impl TableUpdater {
         self.listeners
             .set_trusted_proxies([&self.config.trusted_proxies[..], &table.trusted_proxies].concat());
         self.table.send_replace(Arc::new(table));
-        self.next_table_at = routes.next_update_time(NODE_CHANGE_DELAY);
+        (self.next_table_at, self.table_slices) = (routes.next_update_time(NODE_CHANGE_DELAY), slices);
     }
 
     /// Takes the listening sockets of an earlier process, and its place at the control socket.

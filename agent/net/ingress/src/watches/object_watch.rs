@@ -1,5 +1,6 @@
 //! Watches of the objects that define routes.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use resources::rules::ingress_classes::IngressOwner;
 use tokio::sync::watch;
@@ -30,8 +32,18 @@ use crate::watches::watched_store::start_watch;
 pub(crate) const NODE_CHANGE_DELAY: Duration = Duration::from_millis(20);
 /// The pause between two updates grows by its shortest length for each this many routes.
 const ROUTES_PER_PAUSE: usize = 15;
-/// Keeps a node's pause at half a second, because a pod that has ended gets requests until the next update.
+/// Keeps a node's pause at half a second, so that a new site does not wait long.
 const MAX_PAUSE_FACTOR: usize = 25;
+
+/// Whether a slice with a ready endpoint was changed or deleted. The slices of new applications do not count.
+pub(crate) fn has_changed_used_slice(before: &[Arc<EndpointSlice>], now: &[Arc<EndpointSlice>]) -> bool {
+    let unchanged: HashSet<_> = now.iter().map(Arc::as_ptr).collect();
+    let is_ready = |endpoint: &Endpoint| {
+        endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
+    };
+    let mut changed = before.iter().filter(|slice| !unchanged.contains(&Arc::as_ptr(slice)));
+    changed.any(|slice| slice.endpoints.iter().flatten().any(is_ready))
+}
 
 /// The objects with which users define routes.
 #[derive(Debug)]
@@ -145,5 +157,24 @@ impl RouteObjectWatch {
             gateways,
             self.traefik.current_objects()?,
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_ready_endpoints_ends_the_pause() {
+        let slice = |ready: bool| -> Arc<EndpointSlice> {
+            let endpoint = json!({"addresses": ["10.1.0.1"], "conditions": {"ready": ready}});
+            Arc::new(serde_json::from_value(json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap())
+        };
+        let before = [slice(true), slice(false)];
+        assert!(!has_changed_used_slice(&before, &[before[0].clone(), slice(true), slice(true)]));
+        assert!(has_changed_used_slice(&before, &[slice(false), before[1].clone()]));
+        assert!(has_changed_used_slice(&before, &before[1..]));
     }
 }
