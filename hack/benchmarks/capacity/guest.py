@@ -1,19 +1,22 @@
 """Bakes cards of the board qemu-x86_64, and boots them."""
 
+import argparse
+import os
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from benchmarks.capacity.applications import FIRST_NODE_PORT, MAX_APPLICATIONS
+from benchmarks.board.baseline import PREVIOUS
 from benchmarks.capacity.disk import CACHE, hash_files
 from benchmarks.harness.lab import REPO, first_match, run_command
-from benchmarks.harness.programs import target_directory
+from benchmarks.harness.programs import measured_program, target_directory
+from benchmarks.harness.report import BRAMBLE
 
 BOARD = "qemu-x86_64"
 # The directories of a commit that decide the units and settings of its card.
@@ -34,12 +37,12 @@ class GuestError(RuntimeError):
     """A command or a wait failed."""
 
 
-def wait_until(description: str, condition: Callable[[], object]) -> None:
+def wait_until(description: str, condition: Callable[[], object], interval: float = 1) -> None:
     deadline = time.monotonic() + TIMEOUT
     while not condition():
         if time.monotonic() > deadline:
             raise GuestError(f"waited {TIMEOUT} seconds for {description}")
-        time.sleep(1)
+        time.sleep(interval)
 
 
 def bake_card(name: str, source: Path, agent: Path) -> Path:
@@ -69,6 +72,20 @@ def bake_previous_card(commit: str, agent: Path) -> Path:
         return bake_card("previous", Path(directory), agent)
 
 
+def bake_both_cards(args: argparse.Namespace) -> tuple[dict[str, Path], str]:
+    """Returns the card of this version and of the previous release, and a sentence that names that release."""
+    if os.geteuid() != 0 or not shutil.which("qemu-system-x86_64"):
+        sys.exit("this benchmark needs root and QEMU: run hack/setup --image and hack/setup --qemu, and then use sudo")
+    CACHE.mkdir(parents=True, exist_ok=True)
+    commit = run_command("hack/old-agent", "--commit").strip()
+    previous_agent = Path(args.baseline or run_command("hack/old-agent", "--release").strip()).absolute()
+    cards = {
+        BRAMBLE: bake_card("current", REPO, measured_program("bramble", args.bin)),
+        PREVIOUS: bake_previous_card(commit, previous_agent),
+    }
+    return cards, f"The previous release is commit {commit[:8]}."
+
+
 class Guest:
     """A master whose network reaches nothing. `ports` has the port on this machine's loopback address for each of its ports."""
 
@@ -85,25 +102,40 @@ class Guest:
         run_command("mcopy", "-i", f"{card}@@4M", "::slot-a/*", self.directory)
         run_command("mke2fs", "-q", "-t", "ext4", self.directory / "backups", "1G")
 
-    def qemu_command(self, mebibytes: int, application_disk: Path) -> list[str]:
-        """The machine of tests/qemu, with a disk for the applications and a USB disk for backups."""
+    def qemu_command(self, mebibytes: int, application_disk: Path | None) -> list[str]:
+        """The machine of tests/qemu, with a USB disk for backups."""
         forwards = ",".join(f"hostfwd=tcp:127.0.0.1:{host_port}-:{port}" for port, host_port in self.ports.items())
         options = f"""-M q35,sata=off -cpu Westmere -m {mebibytes} -nodefaults -display none -serial stdio -no-reboot
             -kernel kernel -initrd initramfs -device virtio-rng-pci
             -netdev user,id=lan,restrict=on,ipv6=off,{forwards} -device virtio-net-pci,netdev=lan,romfile=
             -drive if=none,id=backups,format=raw,cache=unsafe,file=backups -device qemu-xhci -device usb-storage,drive=backups
             -drive if=virtio,format=raw,cache=unsafe,{CARD_SPEED},file=card"""
-        drive = f"if=virtio,format=raw,snapshot=on,{CARD_SPEED},file={application_disk}"
+        drive = ["-drive", f"if=virtio,format=raw,snapshot=on,{CARD_SPEED},file={application_disk}"] if application_disk else []
         # Without a network, the lookups of time servers would take a tenth of the emulated core.
         kernel_arguments = (self.directory / "cmdline.txt").read_text().strip() + " systemd.mask=systemd-timesyncd.service"
-        return ["qemu-system-x86_64", *options.split(), "-drive", drive, "-append", kernel_arguments]
+        return ["qemu-system-x86_64", *options.split(), *drive, "-append", kernel_arguments]
 
-    def run(self, command: str) -> str:
+    @contextmanager
+    def powered_on(self, mebibytes: int, log: Path, application_disk: Path | None = None) -> Generator[subprocess.Popen[bytes]]:
+        """The end of the `with` block cuts the power."""
+        command = ["setpriv", "--pdeathsig=KILL", *self.qemu_command(mebibytes, application_disk)]
+        log.unlink(missing_ok=True)
+        with (
+            log.open("a") as console,
+            subprocess.Popen(command, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=console, stderr=console) as qemu,
+        ):
+            try:
+                yield qemu
+            finally:
+                qemu.kill()
+
+    def run(self, command: str, input_file: Path = Path(os.devnull)) -> str:
         options = "-F none -i key -o BatchMode=yes -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile=known_hosts"
         # The default key exchange takes seconds under emulation.
         options += f" -o KexAlgorithms=curve25519-sha256 -o LogLevel=error -p {self.ports[SSH_PORT]}"
-        ssh = ["timeout", str(TIMEOUT), "ssh", "-n", *options.split(), "root@127.0.0.1", command]
-        result = subprocess.run(ssh, cwd=self.directory, capture_output=True, text=True)
+        ssh = ["timeout", str(TIMEOUT), "ssh", *options.split(), "root@127.0.0.1", command]
+        with input_file.open("rb") as stdin:
+            result = subprocess.run(ssh, cwd=self.directory, stdin=stdin, capture_output=True, text=True)
         if result.returncode:
             output = " ".join((result.stderr or result.stdout).split())
             raise GuestError(f"`{command}` ended with {result.returncode}: {output[-400:]}")
@@ -116,17 +148,18 @@ class Guest:
         except OSError:
             return False
 
-    def save_kubeconfig(self) -> None:
+    def save_kubeconfig(self, qemu: subprocess.Popen[bytes]) -> None:
+        wait_until("the SSH server", lambda: qemu.poll() is not None or self.has_ssh_server())
         text = self.run("until test -e /var/lib/bramble/kubeconfig; do sleep 2; done; kube-config kubeconfig --print")
         server = first_match(r"server: (\S+)", text)
         (self.directory / "kubeconfig").write_text(text.replace(server, f"https://127.0.0.1:{self.ports[API_PORT]}"))
 
 
 @contextmanager
-def booted_guest(image: Path, mebibytes: int, application_disk: Path, log: Path) -> Generator[Guest]:
+def new_guest(image: Path, site_ports: Iterable[int]) -> Generator[Guest]:
     with ExitStack() as stack:
         ports: dict[int, int] = {}
-        for port in (SSH_PORT, API_PORT, STATUS_PORT, *range(FIRST_NODE_PORT, FIRST_NODE_PORT + MAX_APPLICATIONS)):
+        for port in (SSH_PORT, API_PORT, STATUS_PORT, *site_ports):
             # A socket that does not listen keeps the kernel from assigning its port again, while QEMU can still bind the port.
             reservation = stack.enter_context(socket.socket())
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -134,12 +167,4 @@ def booted_guest(image: Path, mebibytes: int, application_disk: Path, log: Path)
             ports[port] = reservation.getsockname()[1]
         guest = Guest(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="guest-", dir=CACHE))), ports)
         guest.prepare_disks(image)
-        log.unlink(missing_ok=True)
-        console = stack.enter_context(log.open("a"))
-        command = ["setpriv", "--pdeathsig=KILL", *guest.qemu_command(mebibytes, application_disk)]
-        qemu = subprocess.Popen(command, cwd=guest.directory, stdin=subprocess.DEVNULL, stdout=console, stderr=console)
-        stack.enter_context(qemu)
-        stack.callback(qemu.kill)
-        wait_until("the SSH server", lambda: qemu.poll() is not None or guest.has_ssh_server())
-        guest.save_kubeconfig()
         yield guest

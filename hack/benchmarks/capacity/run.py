@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -10,12 +9,11 @@ from pathlib import Path
 
 from benchmarks.board.baseline import PREVIOUS
 from benchmarks.capacity import node
-from benchmarks.capacity.applications import STALL_SECONDS
+from benchmarks.capacity.applications import FIRST_NODE_PORT, MAX_APPLICATIONS, STALL_SECONDS
 from benchmarks.capacity.disk import CACHE, prepare_disk
-from benchmarks.capacity.guest import GuestError, bake_card, bake_previous_card, booted_guest
+from benchmarks.capacity.guest import GuestError, bake_both_cards, new_guest
 from benchmarks.capacity.node import MeasuredNode, NodeResults
-from benchmarks.harness.lab import REPO, run_command
-from benchmarks.harness.programs import measured_program
+from benchmarks.harness.lab import REPO
 from benchmarks.harness.report import BRAMBLE, format_number
 
 MEBIBYTES = {"1 GB": 1024, "512 MB": 512}
@@ -35,7 +33,9 @@ def measure_card(side: str, size: str, card: Path, disk: Path) -> NodeResults:
     """A node that fails keeps its results so far, and does not end the measurements of the other nodes."""
     results, log = NodeResults({}, []), CACHE / f"{side}-{size}.log".replace(" ", "-").lower()
     try:
-        with booted_guest(card, MEBIBYTES[size], disk, log) as guest:
+        ports = range(FIRST_NODE_PORT, FIRST_NODE_PORT + MAX_APPLICATIONS)
+        with new_guest(card, ports) as guest, guest.powered_on(MEBIBYTES[size], log, disk) as qemu:
+            guest.save_kubeconfig(qemu)
             try:
                 with closing(MeasuredNode(f"{side}, {size}", guest, results)) as measured_node:
                     measured_node.measure()
@@ -83,15 +83,7 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
     * The times are from emulation, not from a Pi.
     * The card of a Pi 2 has more allocatable memory than this card: 763 MiB with `hack/image rpi-2 --quick`, in QEMU.
     * One slow request ends the search, so a busy or slow host can halve the result."""
-    if os.geteuid() != 0 or not shutil.which("qemu-system-x86_64"):
-        sys.exit("this benchmark needs root and QEMU: run hack/setup --image and hack/setup --qemu, and then use sudo")
-    CACHE.mkdir(parents=True, exist_ok=True)
-    commit = run_command("hack/old-agent", "--commit").strip()
-    previous_agent = Path(args.baseline or run_command("hack/old-agent", "--release").strip()).absolute()
-    cards = {
-        BRAMBLE: bake_card("current", REPO, measured_program("bramble", args.bin)),
-        PREVIOUS: bake_previous_card(commit, previous_agent),
-    }
+    cards, origin = bake_both_cards(args)
     disk = prepare_disk()
     # Each guest needs a core of its own, because a guest that waits for the host would measure stalls.
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -108,4 +100,4 @@ def measure_capacity(args: argparse.Namespace) -> tuple[str, list[str]]:
             missed.append(
                 f"With {size}, Bramble runs fewer than {MIN_APPLICATION_RATIO} times the previous release's applications."
             )
-    return "\n\n".join([*tables, f"The previous release is commit {commit[:8]}."]), missed
+    return "\n\n".join([*tables, origin]), missed

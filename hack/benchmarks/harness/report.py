@@ -115,6 +115,7 @@ SECTION_TITLES = {
     "daily-writes": "Writes per day",
     "ageing": "Ageing",
     "capacity": "Applications on one board",
+    "boot": "Boot after a power cut",
     "commands": "Commands and pages",
     "nodes": "Nodes",
     "memory": "Memory and CPU",
