@@ -69,6 +69,8 @@ def bake_previous_card(commit: str, agent: Path) -> Path:
     with tempfile.TemporaryDirectory(dir=CACHE) as directory:
         run_command("git", "archive", "--output", f"{directory}/source.tar", commit)
         shutil.unpack_archive(f"{directory}/source.tar", directory)
+        # The card lists the licences of that commit's crates.
+        run_command("cargo", "fetch", "--locked", "--manifest-path", f"{directory}/Cargo.toml")
         return bake_card("previous", Path(directory), agent)
 
 
