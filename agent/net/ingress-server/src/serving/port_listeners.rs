@@ -9,9 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::{Either, ready};
-use futures::stream::FuturesUnordered;
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, StatusCode, Version};
 use hyper::body::Incoming;
@@ -223,7 +221,7 @@ impl PortServer {
             ClientStream::new(MonitoredStream::new(stream, CLIENT_TIMEOUT, Some(permit))?, usage.clone());
         tokio::select! {
             result = self.serve_client(stream, usage.clone()) => result,
-            () = poll_only_when_woken(usage.watch_for_stalls()) => Err("the client has stalled or used up its memory".into()),
+            () = usage.watch_for_stalls() => Err("the client has stalled or used up its memory".into()),
         }
     }
 
@@ -367,17 +365,11 @@ async fn serve_http(
     };
     tokio::select! {
         result = exchange.as_mut() => return result,
-        () = poll_only_when_woken(close_time) => {}
-        () = poll_only_when_woken(idle_usage.wait_until_idle(REQUEST_HEADER_TIMEOUT)) => {}
+        () = close_time => {}
+        () = idle_usage.wait_until_idle(REQUEST_HEADER_TIMEOUT) => {}
     }
     exchange.as_mut().graceful_shutdown();
     exchange.await
-}
-
-/// `select!` polls all its branches several times for each request. Timers and tokens take locks at each poll, and all
-/// connections share some of these locks.
-async fn poll_only_when_woken(future: impl Future<Output = ()>) {
-    FuturesUnordered::from_iter([future]).next().await;
 }
 
 /// Listens on all addresses of the machine.
