@@ -45,8 +45,18 @@ def wait_until(description: str, condition: Callable[[], object], interval: floa
         time.sleep(interval)
 
 
+def build_other_builder(source: Path) -> Path:
+    """The builder decides parts of a card, for example whether the kernel's modules are compressed."""
+    options, target = ("--locked", "--manifest-path", source / "Cargo.toml"), CACHE / "builder"
+    # The card lists the licences of all crates.
+    run_command("cargo", "fetch", *options)
+    run_command("env", "-u", "RUSTC_WORKSPACE_WRAPPER", "cargo", "build", *options, "-p", "image-builder", "--target-dir", target)
+    return target / "debug/image-builder"
+
+
 def bake_card(name: str, source: Path, agent: Path) -> Path:
-    """Returns the image of a card with the recipes below `source`. Later runs with the same inputs use the image again."""
+    """Returns the image that the builder and the recipes below `source` make. It has the `/init` of this version.
+    Later runs with the same inputs use the image again."""
     image = CACHE / f"{name}-{hash_files(agent, *(source / directory for directory in CARD_SOURCES))}.img"
     if image.exists():
         return image
@@ -56,6 +66,8 @@ def bake_card(name: str, source: Path, agent: Path) -> Path:
     builder, init = target_directory() / "debug/image-builder", REPO / "out/cross/x86_64-unknown-linux-gnu/quick/bramble-init"
     if not (builder.exists() and init.exists()):
         run_command("hack/image", BOARD, "--quick", "--programs-only")
+    if source != REPO:
+        builder = build_other_builder(source)
     with tempfile.TemporaryDirectory(dir=CACHE) as directory:
         stripped_agent = Path(directory, "bramble")
         run_command("strip", "-o", stripped_agent, agent)
@@ -68,9 +80,8 @@ def bake_card(name: str, source: Path, agent: Path) -> Path:
 def bake_previous_card(commit: str, agent: Path) -> Path:
     with tempfile.TemporaryDirectory(dir=CACHE) as directory:
         run_command("git", "archive", "--output", f"{directory}/source.tar", commit)
-        shutil.unpack_archive(f"{directory}/source.tar", directory)
-        # The card lists the licences of that commit's crates.
-        run_command("cargo", "fetch", "--locked", "--manifest-path", f"{directory}/Cargo.toml")
+        # With the time of the commit, the files would be older than the build of another commit, and cargo would reuse it.
+        run_command("tar", "-x", "--touch", "-f", f"{directory}/source.tar", "-C", directory)
         return bake_card("previous", Path(directory), agent)
 
 
