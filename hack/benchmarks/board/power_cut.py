@@ -8,7 +8,7 @@ from contextlib import closing
 
 from benchmarks.board import workloads
 from benchmarks.board.connection import STEP_TIMEOUT, NodeApi, StepError, bramble_api, entered_lan
-from benchmarks.board.workloads import CORE_API, DEPLOYMENTS
+from benchmarks.board.workloads import CORE_API, DEPLOYMENTS, INGRESSES
 from benchmarks.faults import failover
 from benchmarks.harness import lab
 
@@ -16,7 +16,6 @@ ROW = "three nodes: power returns -> ten sites answer, s"
 NODES = (1, 2, 3)
 SITES = [f"site{number}" for number in range(10)]
 SITES_WITH_VOLUME = SITES[:3]
-INGRESSES = "/apis/networking.k8s.io/v1/namespaces/default/ingresses"
 REQUEST_INTERVAL = 0.2
 # A site is back when it has answered all requests for this many seconds.
 STABLE_SECONDS = 5
@@ -27,7 +26,7 @@ def cluster_address() -> str:
 
 
 def create_site(api: NodeApi, name: str) -> None:
-    metadata, spec = {"metadata": {"name": name}}, workloads.web_pod_spec()
+    spec = workloads.web_pod_spec()
     # Most manifests keep the default period of ten seconds.
     spec["containers"][0]["readinessProbe"] = {"httpGet": {"port": 80}}
     if name in SITES_WITH_VOLUME:
@@ -36,8 +35,7 @@ def create_site(api: NodeApi, name: str) -> None:
         api.request("POST", f"{CORE_API}/persistentvolumeclaims", {"metadata": annotated, "spec": claim})
         workloads.add_volume(spec, "/data", {"name": "data", "persistentVolumeClaim": {"claimName": name}})
     workloads.create_application(api, name, spec)
-    path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": name, "port": {"number": 80}}}}
-    api.request("POST", INGRESSES, metadata | {"spec": {"rules": [{"host": f"{name}.test", "http": {"paths": [path]}}]}})
+    api.request("POST", INGRESSES, workloads.ingress(name, f"{name}.test"))
 
 
 def create_sites() -> None:

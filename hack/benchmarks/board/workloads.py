@@ -7,6 +7,7 @@ from benchmarks.board.connection import NodeApi
 CORE_API = "/api/v1/namespaces/default"
 PODS = f"{CORE_API}/pods"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
+INGRESSES = "/apis/networking.k8s.io/v1/namespaces/default/ingresses"
 
 
 def web_pod_spec() -> dict[str, Any]:
@@ -37,6 +38,12 @@ def deployment(name: str, pod_spec: dict[str, Any], replicas: int = 1) -> dict[s
 
 def service(name: str) -> dict[str, Any]:
     return {"metadata": {"name": name}, "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}
+
+
+def ingress(name: str, host: str) -> dict[str, Any]:
+    """Leads all paths of the host to the Service of the same name."""
+    path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": name, "port": {"number": 80}}}}
+    return {"metadata": {"name": name}, "spec": {"rules": [{"host": host, "http": {"paths": [path]}}]}}
 
 
 def add_volume(pod_spec: dict[str, Any], path: str, volume: dict[str, Any]) -> None:

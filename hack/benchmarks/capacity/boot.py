@@ -10,7 +10,6 @@ from pathlib import Path
 
 from benchmarks.board import workloads
 from benchmarks.board.baseline import PREVIOUS
-from benchmarks.board.power_cut import INGRESSES
 from benchmarks.capacity.disk import CACHE
 from benchmarks.capacity.guest import Guest, bake_both_cards, new_guest, wait_until
 from benchmarks.harness.lab import REPO, ApiClient, run_command
@@ -44,9 +43,7 @@ def create_site(guest: Guest, log: Path) -> None:
         api = ApiClient(guest.directory)
         api.request("POST", workloads.DEPLOYMENTS, workloads.deployment("site", workloads.shell_pod_spec(WEB_SERVER)))
         api.request("POST", f"{workloads.CORE_API}/services", workloads.service("site"))
-        backend = {"service": {"name": "site", "port": {"number": HTTP_PORT}}}
-        rule = {"host": "site.test", "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}
-        api.request("POST", INGRESSES, {"metadata": {"name": "site"}, "spec": {"rules": [rule]}})
+        api.request("POST", workloads.INGRESSES, workloads.ingress("site", "site.test"))
         wait_until("the site", lambda: is_site_answering(guest))
         guest.run("sync")
 

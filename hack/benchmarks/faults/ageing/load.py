@@ -83,8 +83,7 @@ class AgeingLoad:
         service = workloads.service(name)
         service["spec"]["type"] = "NodePort"
         self.api.request("POST", f"{NAMESPACES}/{namespace}/services", service)
-        path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": name, "port": {"number": 80}}}}
-        ingress = {"metadata": {"name": name}, "spec": {"rules": [{"host": host, "http": {"paths": [path]}}]}}
+        ingress = workloads.ingress(name, host)
         self.api.request("POST", f"/apis/networking.k8s.io/v1/namespaces/{namespace}/ingresses", ingress)
 
     def push_image(self) -> bool:
