@@ -87,7 +87,7 @@ def measure_boot(args: argparse.Namespace) -> tuple[str, list[str]]:
                 for row, value in measure_next_boot(guests[side], log).items():
                     results.add(row, side, value)
     missed = [
-        f"The time from the {row.removesuffix(', s')} is {ratio:.2f} times that of the previous release; the goal is {goal}."
+        f"The time from the {row.removesuffix(', s')} is {ratio:.2f} times the previous release's time; the goal is {goal}."
         for row, goal in MAX_RATIOS.items()
         if (ratio := statistics.median(results.ratios(row))) > goal
     ]
