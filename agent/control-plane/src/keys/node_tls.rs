@@ -29,6 +29,9 @@ pub struct NodeTls {
     pub api_client: watch::Sender<Arc<ClientConfig>>,
     /// For connections to the API on the leader that transport requests with the tokens of users.
     pub anonymous_api_client: watch::Sender<Arc<ClientConfig>>,
+    /// For requests to the kubelet's port of other members. The configuration stores their sessions, so that a later
+    /// connection needs no signatures.
+    pub kubelet_client: watch::Sender<Arc<ClientConfig>>,
     /// For clients of the API, which may have no certificate.
     pub api_server: watch::Sender<Arc<ServerConfig>>,
     /// For Raft connections from other members, which require the certificate of a node.
@@ -47,6 +50,7 @@ impl NodeTls {
                 &credentials.trusted_cas,
                 &[b"h2"],
             )?),
+            kubelet_client: watch::Sender::new(credentials.client_config(b"http/1.1")?),
             api_server: watch::Sender::new(credentials.api_server_config(api_certificate.clone())?),
             raft_server: watch::Sender::new(credentials.raft_server_config()?),
             kubelet_server: watch::Sender::new(credentials.kubelet_server_config()?),
@@ -61,6 +65,7 @@ impl NodeTls {
         self.raft_client.send_replace(new.raft_client.borrow().clone());
         self.api_client.send_replace(new.api_client.borrow().clone());
         self.anonymous_api_client.send_replace(new.anonymous_api_client.borrow().clone());
+        self.kubelet_client.send_replace(new.kubelet_client.borrow().clone());
         self.api_server.send_replace(new.api_server.borrow().clone());
         self.raft_server.send_replace(new.raft_server.borrow().clone());
         self.kubelet_server.send_replace(new.kubelet_server.borrow().clone());

@@ -62,7 +62,7 @@ impl MemberClient {
     /// Sends a GET request to the kubelet's port of a member. This works without a leader.
     pub async fn get_report<T: DeserializeOwned>(&self, node: &str, path: &str) -> Result<T> {
         let stream = self.connect_to_kubelet_port(&self.find_member(node)?).await?;
-        let tls = self.tls.credentials.borrow().client_config(b"http/1.1")?;
+        let tls = self.tls.kubelet_client.borrow().clone();
         let response = get_from_node(stream, tls, node, path, MAX_REPORT_BYTES).await?;
         let status = response.status();
         ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(response.body()));
