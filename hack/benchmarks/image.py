@@ -16,7 +16,7 @@ LIMITS = {
     "compressed image": (160, "The compressed image for {} has"),
     "virt: Node Ready after login": (30, "In QEMU, the time from the login prompt to a ready node is"),
     "rpi-3: idle memory of the whole system": (100, "An idle Pi 3 without a cluster uses"),
-    "rpi-3: idle memory as a master": (128, "An idle Pi 3 master uses"),
+    "rpi-3: idle memory as a master": (100, "An idle Pi 3 master uses"),
 }
 # QEMU tests that print lines with `measured:`. That of the Pi 2 is left out, because it is emulated too slowly.
 BOOT_TESTS = ["smoke_virt_master_is_ready_after_reboot", "pi3_master_runs_pod_and_reboots"]

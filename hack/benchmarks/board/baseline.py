@@ -4,7 +4,7 @@ import argparse
 import statistics
 import time
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks import api
@@ -26,14 +26,14 @@ IDLE_SECONDS = 30
 IDLE_HEAP_ROW = "anonymous memory of an idle node, MiB"
 
 
-@contextmanager
-def selected_cluster(side: str) -> Generator[None]:
-    name = lab.CLUSTER.name
-    lab.CLUSTER.name = name if side == BRAMBLE else f"{name}-old"
-    try:
-        yield
-    finally:
-        lab.CLUSTER.name = name
+def selected_cluster(side: str) -> AbstractContextManager[None]:
+    return lab.selected_cluster("" if side == BRAMBLE else "-old")
+
+
+def describe_previous_release(args: argparse.Namespace) -> str:
+    if args.baseline:
+        return "The previous release was given with `--baseline`."
+    return f"The previous release is commit {lab.run_command('hack/old-agent', '--commit')[:8]}."
 
 
 @contextmanager
@@ -125,8 +125,7 @@ def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
         compare_api(results, client, min(args.rounds, MAX_ROUNDS))
     with both_clusters(agents, "--board", args.board):
         compare_power_cuts(results, min(args.rounds, MAX_POWER_CUTS))
-    origin = "was given with `--baseline`" if args.baseline else f"is commit {Path(previous).parents[1].name[:8]}"
     judged_rows = [row for row in results.rows if row in (IDLE_HEAP_ROW, power_cut.ROW) or row.endswith(("1/s", ", ms"))]
-    table = f"{results.format_table()}\n\nThe previous release {origin}."
+    table = f"{results.format_table()}\n\n{describe_previous_release(args)}"
     missed = [f'"{row}"' for row in judged_rows if has_fallen_behind(results, row)]
     return table, [f"Bramble does not match the previous release in {join_names(missed)}."] if missed else []

@@ -35,6 +35,17 @@ class BenchmarkCluster:
 CLUSTER = BenchmarkCluster()
 
 
+@contextmanager
+def selected_cluster(suffix: str) -> Generator[None]:
+    """Within the block, the functions of this module use the cluster whose name has this suffix."""
+    name = CLUSTER.name
+    CLUSTER.name = name + suffix
+    try:
+        yield
+    finally:
+        CLUSTER.name = name
+
+
 def validate_cluster_name(text: str) -> str:
     """Accepts the same names as hack/up."""
     if not re.fullmatch("[a-z][a-z0-9-]{0,30}", text):

@@ -4,6 +4,7 @@ import argparse
 import statistics
 import time
 from contextlib import ExitStack
+from pathlib import Path
 
 from benchmarks import api
 from benchmarks.board import workloads
@@ -25,26 +26,29 @@ def read_heap(pid: int) -> float:
     return process_usage([pid])["anonymous"]
 
 
+def run_burst(client: Path, pid: int, results: Results) -> None:
+    pod = {"metadata": {"name": "resident"}, "spec": workloads.shell_pod_spec("exec sleep 9999")}
+    lab.ApiClient().request("POST", "/api/v1/namespaces/kube-public/pods", pod)
+    time.sleep(SETTLING_SECONDS)
+    results[BEFORE].append(read_heap(pid))
+    benchmark = api.ApiBenchmark(client, {BRAMBLE: api.first_node()}, Comparison())
+    benchmark.run_steps("create-parallel", "read")
+    results[WITH_PODS].append(read_heap(pid))
+    benchmark.run_steps("delete")
+
+
 def measure_heap(args: argparse.Namespace) -> tuple[str, list[str]]:
     """A node with one running pod gets the 1,000 pods of the [API benchmark](#api), which cause no events. They are read and
     deleted, and the node rests for ten minutes. The heap is the agent's anonymous memory. Each round has its own node."""
-    client, name = load_generator("api-bench", args.client), lab.CLUSTER.name
+    client = load_generator("api-bench", args.client)
     results: Results = {BEFORE: [], WITH_PODS: [], AFTER: []}
     with ExitStack() as stack:
-        stack.callback(setattr, lab.CLUSTER, "name", name)
         pids: list[int] = []
         for number in range(min(args.rounds, MAX_ROUNDS)):
-            lab.CLUSTER.name = f"{name}-{number}"
-            stack.enter_context(lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"))
-            pod = {"metadata": {"name": "resident"}, "spec": workloads.shell_pod_spec("exec sleep 9999")}
-            lab.ApiClient().request("POST", "/api/v1/namespaces/kube-public/pods", pod)
-            time.sleep(SETTLING_SECONDS)
-            pids.append(lab.agent_pids()[1])
-            results[BEFORE].append(read_heap(pids[-1]))
-            benchmark = api.ApiBenchmark(client, {BRAMBLE: api.first_node()}, Comparison())
-            benchmark.run_steps("create-parallel", "read")
-            results[WITH_PODS].append(read_heap(pids[-1]))
-            benchmark.run_steps("delete")
+            with lab.selected_cluster(f"-{number}"):
+                stack.enter_context(lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"))
+                pids.append(lab.agent_pids()[1])
+                run_burst(client, pids[-1], results)
         time.sleep(HISTORY_SECONDS)
         results[AFTER] = [read_heap(pid) for pid in pids]
     ratio = statistics.median(after / before for before, after in zip(results[BEFORE], results[AFTER], strict=True))
