@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube_core::object::ObjectList;
 use kube_core::{Resource, ResourceExt, WatchEvent};
+use resources::encoding::object_text::event_without_managed_fields;
 use serde::de::DeserializeOwned;
 
 use crate::watch::{ListWatchError, ObjectEvent};
@@ -41,7 +42,9 @@ where
     }
 
     fn add_change(&mut self, event: &str) -> Result<Option<String>, ListWatchError> {
-        let Some(event) = decode_watch_event::<K>(event) else {
+        // The watch discards the managed fields, which take as long to decode as the rest of an object.
+        let shorter_event = event_without_managed_fields(event);
+        let Some(event) = decode_watch_event::<K>(shorter_event.as_deref().unwrap_or(event)) else {
             return Ok(None);
         };
         let (revision, event) = match event.map_err(ListWatchError::WatchFailed)? {

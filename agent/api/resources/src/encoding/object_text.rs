@@ -152,8 +152,18 @@ pub fn write_without_type_meta(object: &[u8], out: &mut Vec<u8>) -> Option<()> {
 /// Returns a copy of an object without `metadata.managedFields`, or `None` if it has none. They are followed by
 /// the name in all stored objects.
 pub fn without_managed_fields(object: &[u8]) -> Option<Vec<u8>> {
-    let mut cursor = find_field(find_metadata(object)?, b"managedFields")?;
-    let before = cursor.text_since(JsonCursor::new(object)).strip_suffix(br#""managedFields":"#)?;
+    cut_managed_fields(object, find_metadata(object)?)
+}
+
+/// Same as [`without_managed_fields`], for the object in an event of a watch.
+pub fn event_without_managed_fields(event: &str) -> Option<String> {
+    let object = find_field(JsonCursor::new(event.as_bytes()), b"object")?;
+    String::from_utf8(cut_managed_fields(event.as_bytes(), find_field(object, b"metadata")?)?).ok()
+}
+
+fn cut_managed_fields(text: &[u8], metadata: JsonCursor<'_>) -> Option<Vec<u8>> {
+    let mut cursor = find_field(metadata, b"managedFields")?;
+    let before = cursor.text_since(JsonCursor::new(text)).strip_suffix(br#""managedFields":"#)?;
     cursor.skip_value()?;
     cursor.skip_char(b',').then(|| [before, cursor.rest].concat())
 }
@@ -189,6 +199,16 @@ mod tests {
         let expected = br#"{"metadata":{"labels":{"managedFields":"a"},"name":"c"}}"#;
         assert_eq!(without_managed_fields(object).unwrap(), expected);
         assert_eq!(without_managed_fields(expected), None);
+    }
+
+    #[test]
+    fn event_that_ends_early_stays_incomplete_without_its_managed_fields() {
+        let event = r#"{"type":"ADDED","object":{"metadata":{"managedFields":[{"b":"\"]"}],"name":"c"}}}"#;
+        let expected = r#"{"type":"ADDED","object":{"metadata":{"name":"c"}}}"#;
+        assert_eq!(event_without_managed_fields(event).unwrap(), expected);
+        for start in (0..event.len()).filter_map(|end| event_without_managed_fields(&event[..end])) {
+            assert!(serde_json::from_str::<Value>(&start).unwrap_err().is_eof(), "{start}");
+        }
     }
 
     #[test]
