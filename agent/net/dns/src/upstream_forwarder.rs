@@ -215,9 +215,11 @@ impl ServerSelector {
         if results.iter().flatten().flatten().any(|response| response.has_answers()) {
             return unicast.await;
         }
-        // Without a multicast, the router's NXDOMAIN would be wrong for a device that exists.
-        let permit = timeout(MULTICAST_PERMIT_TIMEOUT, self.multicast_permits.acquire()).await;
-        let _permit = permit.map_err(|_| ForwardError::NoResponse)?;
+        let Ok(_permit) = timeout(MULTICAST_PERMIT_TIMEOUT, self.multicast_permits.acquire()).await else {
+            // Without a multicast, the router's NXDOMAIN would be wrong for a device that exists.
+            let response = unicast.await.ok().filter(|response| response.has_answers());
+            return response.ok_or(ForwardError::NoResponse);
+        };
         let addresses = look_up_by_multicast(own_address, &name).await.unwrap_or_default();
         if addresses.is_empty() {
             return unicast.await;
@@ -463,6 +465,35 @@ mod tests {
         let lookup = receiver.map(move |_| result).boxed_local().shared();
         forwarder.pending_lookups.borrow_mut().insert(query.cache_key(), lookup);
         sender
+    }
+
+    /// Returns whether a name in `.local` is resolved while no multicast is possible, and the only server is slow.
+    async fn is_resolved_by_slow_server(has_record: bool) -> bool {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let upstream = UpstreamServers::Fixed(vec![socket.local_addr().unwrap()]);
+        let forwarder =
+            UpstreamForwarder::new(upstream, Vec::new(), Some(Ipv4Addr::LOCALHOST), Arc::default());
+        forwarder.servers.multicast_permits.forget_permits(MAX_MULTICAST_LOOKUPS);
+        let message = query_message("nas.local.", RecordType::A);
+        let answer_late = async {
+            let mut buffer = [0; UDP_BUFFER_LEN];
+            let (_, client) = socket.recv_from(&mut buffer).await.unwrap();
+            let id = read_u16(&buffer, 0).unwrap();
+            let mut response = Message::new(id, MessageType::Response, OpCode::Query);
+            response.add_query(message.queries[0].clone());
+            let record = new_record(message.queries[0].name(), RData::A(A::new(192, 0, 2, 1)));
+            response.add_answers(has_record.then_some(record));
+            sleep(2 * NEXT_SERVER_DELAY).await;
+            socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
+        };
+        let query = parse_query(&message);
+        tokio::join!(forwarder.resolve(&query, None), answer_late).0.is_ok()
+    }
+
+    #[tokio::test]
+    async fn only_records_of_a_slow_server_replace_a_multicast() {
+        let results = tokio::join!(is_resolved_by_slow_server(true), is_resolved_by_slow_server(false));
+        assert_eq!(results, (true, false));
     }
 
     #[test]
