@@ -35,14 +35,17 @@ const ROUTES_PER_PAUSE: usize = 15;
 /// Keeps a node's pause at half a second, so that a new site does not wait long.
 const MAX_PAUSE_FACTOR: usize = 25;
 
-/// Whether a slice with a ready endpoint was changed or deleted. The slices of new applications do not count.
+/// Whether a slice with an endpoint that can get requests was changed or deleted. A terminating endpoint gets them while its
+/// Service has no ready endpoint. The slices of new applications do not count.
 pub(crate) fn has_changed_used_slice(before: &[Arc<EndpointSlice>], now: &[Arc<EndpointSlice>]) -> bool {
     let unchanged: HashSet<_> = now.iter().map(Arc::as_ptr).collect();
-    let is_ready = |endpoint: &Endpoint| {
-        endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
+    let is_serving = |endpoint: &Endpoint| {
+        let conditions = endpoint.conditions.as_ref();
+        conditions
+            .is_none_or(|conditions| conditions.ready != Some(false) || conditions.serving == Some(true))
     };
     let mut changed = before.iter().filter(|slice| !unchanged.contains(&Arc::as_ptr(slice)));
-    changed.any(|slice| slice.endpoints.iter().flatten().any(is_ready))
+    changed.any(|slice| slice.endpoints.iter().flatten().any(is_serving))
 }
 
 /// The objects with which users define routes.
@@ -167,11 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_change_of_ready_endpoints_ends_the_pause() {
-        let slice = |ready: bool| -> Arc<EndpointSlice> {
-            let endpoint = json!({"addresses": ["10.1.0.1"], "conditions": {"ready": ready}});
+    fn only_a_change_of_serving_endpoints_ends_the_pause() {
+        let slice_with = |conditions: serde_json::Value| -> Arc<EndpointSlice> {
+            let endpoint = json!({"addresses": ["10.1.0.1"], "conditions": conditions});
             Arc::new(serde_json::from_value(json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap())
         };
+        let slice = |ready: bool| slice_with(json!({"ready": ready}));
+        let terminating = slice_with(json!({"ready": false, "serving": true, "terminating": true}));
+        assert!(has_changed_used_slice(&[terminating], &[slice(true)]));
         let before = [slice(true), slice(false)];
         assert!(!has_changed_used_slice(&before, &[before[0].clone(), slice(true), slice(true)]));
         assert!(has_changed_used_slice(&before, &[slice(false), before[1].clone()]));
