@@ -51,18 +51,22 @@ class Load(NamedTuple):
     # The protocol that h2load has to report.
     protocol: str
     options: tuple[str, ...]
+    # The curves that the client supports. It sends a key only for the first curve. With one curve, no proxy has a choice.
+    curves: str = "X25519"
 
 
 DURATION = f"--duration={SECONDS}"
+# With --duration, h2load 1.52 never ends if the server closes its connections.
+NEW_CONNECTIONS = ("--h1", "--clients=16", "--header=Connection: close", "--requests=2000")
 LOADS = [
     Load("HTTP/1.1", False, "http/1.1", ("--h1", "--clients=64", DURATION)),
     Load("HTTP/1.1 with TLS", True, "http/1.1", ("--h1", "--clients=64", DURATION)),
     Load("HTTP/2 with TLS", True, "h2", ("--clients=8", "--max-concurrent-streams=8", DURATION)),
-    # With --duration, h2load 1.52 never ends if the server closes its connections.
-    Load("new TLS connections", True, "http/1.1", ("--h1", "--clients=16", "--header=Connection: close", "--requests=2000")),
+    Load("new TLS connections", True, "http/1.1", NEW_CONNECTIONS),
+    Load("new TLS connections with a choice of curves", True, "http/1.1", NEW_CONNECTIONS, "X25519:P-256:P-384"),
 ]
-# With these options, all proxies have to use the same algorithms.
-TLS_OPTIONS = ("--tls13-ciphers=TLS_AES_128_GCM_SHA256", "--groups=X25519")
+# With this option, all proxies have to use the same cipher.
+CIPHER_OPTION = "--tls13-ciphers=TLS_AES_128_GCM_SHA256"
 
 # It sets the same headers as the two others. `reuseport` and the size of the pool are the defaults of ingress-nginx.
 NGINX_CONFIG = """
@@ -205,7 +209,7 @@ def peak_memory_mib(processes: list[Path]) -> float:
 def send_requests(programs: ProgramDirectory, proxy: str, load: Load) -> tuple[int, float]:
     """Returns the number of responses, and that per second. Exits if a request fails."""
     url, address = site_url(proxy, load.uses_tls)
-    options = [*load.options, *TLS_OPTIONS, f"--connect-to={address}"]
+    options = [*load.options, CIPHER_OPTION, f"--groups={load.curves}", f"--connect-to={address}"]
     output = run_command(*in_lan("timeout", "--verbose", LOAD_TIMEOUT, *programs.command("usr/bin/h2load"), *options, url))
     responses = int(first_match(r"(\d+) succeeded", output))
     expected = [f"Application protocol: {load.protocol}\n", " 0 failed, 0 errored, 0 timeout", " 0 3xx, 0 4xx, 0 5xx"]
@@ -273,7 +277,8 @@ def measure_ingress(args: argparse.Namespace) -> tuple[str, list[str]]:
     requests of `h2load` to the same pod, which answers with 100 bytes. Each has two threads or workers, keeps its connections
     to the pod open, and writes no access log. Traefik reads its routes from a file. The client sends 64 requests at a time,
     with HTTP/2 on 8 connections. For new connections, it opens 16 at a time, each with a full handshake and one request. TLS
-    is version 1.3 with X25519, a P-256 certificate and AES-128-GCM.
+    is version 1.3 with X25519, a P-256 certificate and AES-128-GCM. With a choice of curves, the client also supports P-256 and
+    P-384, as browsers do.
 
     The client and the pod use the same cores, so the rates differ less than the CPU time per request. Memory is the sum of the
     peak RSS of a proxy's processes. The benchmark fails below nginx's rate, below twice Traefik's rate, or above nginx's
