@@ -47,8 +47,7 @@ def bake_card(name: str, source: Path, agent: Path) -> Path:
     for outdated_image in CACHE.glob(f"{name}-*.img"):
         outdated_image.unlink()
     builder, init = target_directory() / "debug/image-builder", REPO / "out/cross/x86_64-unknown-linux-gnu/quick/bramble-init"
-    if not (builder.exists() and init.exists()):
-        run_command("hack/image", X86_BOARD, "--quick", "--programs-only")
+    run_command("hack/image", X86_BOARD, "--quick", "--programs-only")
     if source != REPO:
         builder = build_other_builder(source)
     with tempfile.TemporaryDirectory(dir=CACHE) as directory:

@@ -87,7 +87,9 @@ class Comparison:
 
 
 def is_release_build(program: str | None) -> bool:
-    """A program does not record its profile, so this relies on the name of cargo's output directory."""
+    """A program does not record its profile, so this relies on the name of cargo's output directory, or of a card image."""
+    if program and program.endswith(".img"):
+        return not program.endswith("-quick.img")
     return not program or Path(program).resolve().parent.name == "release"
 
 
