@@ -8,7 +8,7 @@ use serde_json::Value;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub(crate) const PAGES: [&str; 2] =
-    ["docs/reference/configuration.md", "docs/internals/development/command-lines.md"];
+    ["docs/reference/configuration.md", "tests/compatibility/command-lines.md"];
 
 /// The default of a setting, according to the code.
 #[derive(Clone, Debug, PartialEq, Eq)]
