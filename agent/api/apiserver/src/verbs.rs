@@ -29,7 +29,7 @@ pub(crate) use list::RecordList;
 pub(crate) use patch::PatchType;
 pub(crate) use selection::SelectionPredicate;
 pub(crate) use server_fields::{ObjectPart, check_object_identity};
-pub(crate) use watch::{ObjectWatch, WatchStart};
+pub(crate) use watch::{ObjectChange, ObjectWatch, WatchStart};
 
 use crate::admission::AdmissionChain;
 use crate::service_account_tokens::ServiceAccountTokens;

@@ -23,6 +23,7 @@ pub(crate) enum WatchStart {
 }
 
 /// A change of an object as a watch reports it.
+#[derive(PartialEq, Eq)]
 pub(crate) struct ObjectChange {
     /// `ADDED`, `MODIFIED` or `DELETED`. An object that starts or stops matching the selectors is added or
     /// deleted.

@@ -404,6 +404,30 @@ async fn watches_support_tables_and_partial_metadata() {
 }
 
 #[tokio::test]
+async fn watchers_of_one_change_get_their_own_type_and_format() {
+    let server = TestApiServer::new().await;
+    server.create_object(PODS_PATH, pod_manifest("a")).await;
+    let version = json_string(&server.get(PODS_PATH).await.expect_code(200)["metadata"]["resourceVersion"]);
+    let path = format!("{PODS_PATH}?watch=true&resourceVersion={version}");
+    let labels = json!({"metadata": {"labels": {"run": "z"}}});
+    server.patch(&format!("{PODS_PATH}/a"), "merge", labels).await.expect_code(200);
+    let (json, metadata) =
+        ("application/json", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io");
+    let cases = [
+        ("", json, ["MODIFIED", "Pod", "z"]),
+        ("", metadata, ["MODIFIED", "PartialObjectMetadata", "z"]),
+        ("run%3Dz", json, ["ADDED", "Pod", "z"]),
+        ("run%3Da", json, ["DELETED", "Pod", "a"]),
+    ];
+    for (selector, accept, expected) in cases.iter().chain(&cases) {
+        let mut watch = server.watch_with_accept(&format!("{path}&labelSelector={selector}"), accept).await;
+        let event = watch.next_event().await.unwrap();
+        let object = &event["object"];
+        assert_eq!([&event["type"], &object["kind"], &object["metadata"]["labels"]["run"]], *expected);
+    }
+}
+
+#[tokio::test]
 async fn list_watch_works_with_the_in_process_client() {
     let server = TestApiServer::new().await;
     server.create_object(CONFIG_MAPS_PATH, config_map_manifest("a", "1")).await;

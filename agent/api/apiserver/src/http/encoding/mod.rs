@@ -1,6 +1,7 @@
 //! Decodes the bodies of requests, and encodes responses.
 
 pub(crate) mod body_chunks;
+mod event_cache;
 mod field_order;
 pub(crate) mod node_projection;
 pub(crate) mod raw_list;

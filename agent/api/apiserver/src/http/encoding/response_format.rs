@@ -24,7 +24,7 @@ use crate::storage::{
     RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, is_stored_as_served, is_system_user,
     write_metadata_json, write_record_json,
 };
-use crate::verbs::CreatedObject;
+use crate::verbs::{CreatedObject, ObjectChange};
 
 /// Larger responses are compressed if the client accepts gzip.
 pub(in crate::http) const GZIP_THRESHOLD_BYTES: usize = 128 * 1024;
@@ -57,7 +57,7 @@ pub(in crate::http) enum ResponseEncoding {
     Protobuf,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) struct ResponseFormat {
     pub view: ObjectView,
     pub encoding: ResponseEncoding,
@@ -257,14 +257,13 @@ impl ResponseFormat {
     }
 
     /// Encodes a watch event with a stored object. `columns`: whether a Table has its column definitions.
-    pub fn encode_record_event(
+    pub fn encode_change(
         &self,
         kind: &KindDescriptor,
-        event_type: &str,
-        record: &KvRecord,
-        revision: Revision,
+        change: &ObjectChange,
         columns: bool,
     ) -> Result<Bytes> {
+        let &ObjectChange { event_type, ref record, revision } = change;
         if self.encoding != ResponseEncoding::Json || self.view.is_table() {
             let object = self.convert_object(kind, decode_record_at(kind, record, revision)?, columns);
             return self.encode_event(event_type, &self.served_object(&object));

@@ -7,20 +7,22 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode, header};
 use resources::KindDescriptor;
 use serde_json::json;
-use store::{KvEvent, KvRecord, Revision};
+use store::{KvEvent, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use crate::http::encoding::event_cache::encode_shared_event;
 use crate::http::encoding::node_projection::NodeProjection;
 use crate::http::encoding::response_format::{ObjectView, ResponseFormat};
 use crate::http::encoding::unread_responses::{charged_chunk, end_when_unread};
 use crate::request::{PoolPermit, QueryParams, RequestAccount, RequestContext, ResourceVersionMatch};
 use crate::status::{Result, Status};
 use crate::storage::is_system_user;
-use crate::verbs::{ObjectWatch, ResourceVerbs, SelectionPredicate, WatchStart};
+use crate::verbs::{ObjectChange, ObjectWatch, ResourceVerbs, SelectionPredicate, WatchStart};
 
 /// How often an idle watch sends a bookmark with the current revision.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
@@ -146,10 +148,10 @@ struct WatchStream {
     /// A bookmark is due when the watch has reached this revision; `None` if none was requested or it was sent.
     progress_bookmark: Option<Revision>,
     encoded_events: VecDeque<Bytes>,
-    is_leader: watch::Receiver<bool>,
+    /// Completes at the timeout or at the loss of the leadership. A future for each event would register its timer each time.
+    end: BoxFuture<'static, ()>,
     bookmarks: Option<Interval>,
     last_bookmark: Revision,
-    deadline: Instant,
     columns_sent: bool,
     /// In-process watchers are served last: they do most work per event and would delay external clients.
     is_low_priority: bool,
@@ -166,9 +168,13 @@ impl WatchStream {
         projection: Option<NodeProjection>,
         watch: ObjectWatch,
         params: &WatchParams,
-        is_leader: watch::Receiver<bool>,
+        mut is_leader: watch::Receiver<bool>,
         is_low_priority: bool,
     ) -> Self {
+        let deadline = Instant::now() + params.timeout;
+        let end = Box::pin(async move {
+            let _ = tokio::time::timeout_at(deadline, is_leader.wait_for(|is_leader| !is_leader)).await;
+        });
         let bookmarks = params.bookmarks.then(|| {
             let mut interval =
                 tokio::time::interval_at(Instant::now() + BOOKMARK_INTERVAL, BOOKMARK_INTERVAL);
@@ -185,9 +191,8 @@ impl WatchStream {
             last_bookmark: watch.start_revision,
             watch,
             encoded_events: VecDeque::new(),
-            is_leader,
+            end,
             bookmarks,
-            deadline: Instant::now() + params.timeout,
             columns_sent: false,
             is_low_priority,
             yielded_revision: 0,
@@ -228,7 +233,10 @@ impl WatchStream {
         while self.encoded_events.len() < MAX_BATCH_EVENTS && bytes < MAX_BATCH_BYTES && !self.is_finished {
             let result = if let Some(record) = self.watch.next_existing().await {
                 match record {
-                    Ok(record) => self.push_record_event("ADDED", record.mod_revision, record).await,
+                    Ok(record) => {
+                        let revision = record.mod_revision;
+                        self.push_change(ObjectChange { event_type: "ADDED", record, revision }).await
+                    }
                     Err(status) => Err(status),
                 }
             } else if let Some(revision) = self.initial_bookmark.take() {
@@ -256,8 +264,7 @@ impl WatchStream {
             () = wait_for_bookmark(&mut self.bookmarks) => WatchStep::Bookmark,
             // `next_event` does not return after it has skipped the last event that the selectors exclude.
             () = tokio::task::yield_now(), if self.progress_bookmark.is_some() => WatchStep::CheckProgress,
-            _ = self.is_leader.wait_for(|is_leader| !is_leader) => WatchStep::End,
-            () = tokio::time::sleep_until(self.deadline) => WatchStep::End,
+            () = &mut self.end => WatchStep::End,
         };
         match next {
             WatchStep::Event(Some(event)) => {
@@ -287,25 +294,23 @@ impl WatchStream {
 
     async fn encode_change(&mut self, event: Arc<KvEvent>) -> Result<()> {
         match self.watch.read_change(event).await? {
-            Some(change) => self.push_record_event(change.event_type, change.revision, change.record).await,
+            Some(change) => self.push_change(change).await,
             None => Ok(()),
         }
     }
 
-    async fn push_record_event(
-        &mut self,
-        event_type: &str,
-        revision: Revision,
-        mut record: KvRecord,
-    ) -> Result<()> {
+    async fn push_change(&mut self, mut change: ObjectChange) -> Result<()> {
         if self.memory.batch.is_none() {
-            self.memory.batch = self.memory.account.reserve_events(record.value.len()).await?;
+            self.memory.batch = self.memory.account.reserve_events(change.record.value.len()).await?;
         }
         if let Some(projection) = &self.projection {
-            projection.reduce_record(&mut record)?;
+            projection.reduce_record(&mut change.record)?;
         }
-        let encoded_event =
-            self.format.encode_record_event(&self.kind, event_type, &record, revision, !self.columns_sent)?;
+        let encoded_event = if self.format.view.is_table() {
+            self.format.encode_change(&self.kind, &change, !self.columns_sent)?
+        } else {
+            encode_shared_event(&self.format, &self.kind, change)?
+        };
         self.columns_sent = true;
         self.encoded_events.push_back(encoded_event);
         Ok(())

@@ -1,5 +1,4 @@
-//! Remembers which zeros the stored objects lack. The search would otherwise take almost half the time of each list, and be
-//! repeated for each watcher.
+//! Remembers which zeros the stored objects lack. The search would otherwise take almost half the time of each list.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
