@@ -2,12 +2,14 @@
 //! key when two thirds of their lifetime are over, the CA was replaced, they lack an address of the node, or
 //! strict clients reject them.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use cluster::key_sync::NodeCertificates;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority};
+use parking_lot::Mutex;
 use problem_kinds::{ObjectFault, ProblemKind, Remedy};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -17,6 +19,11 @@ use rustls::pki_types::pem::PemObject;
 const MIN_EXTENSION: i64 = CERTIFICATE_LIFETIME / 10;
 /// With this remaining lifetime in seconds, the renewal has failed for at least a month.
 const OVERDUE_REMAINING_LIFETIME: i64 = CERTIFICATE_LIFETIME / 4;
+/// A node has three certificates, and gets three more in a renewal.
+const MAX_KNOWN_ISSUERS: usize = 8;
+
+/// The results of `find_issuer` by its arguments. An idle node would otherwise verify the same signatures several times a minute.
+static KNOWN_ISSUERS: Mutex<BTreeMap<(String, String), Option<String>>> = Mutex::new(BTreeMap::new());
 
 /// Issues certificates for the key of a member. This runs on the leader. An address that another member has
 /// as well is omitted, because nodes report their addresses themselves.
@@ -81,7 +88,13 @@ pub fn find_expiry_fault(
 
 /// The id of the CA that signed a certificate (PEM), if it is one of the trusted ones.
 pub fn find_issuer(certificate: &str, trusted_cas: &str) -> Option<String> {
-    pki::find_issuer(&CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?, trusted_cas)
+    let verify =
+        || pki::find_issuer(&CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?, trusted_cas);
+    let mut issuers = KNOWN_ISSUERS.lock();
+    if issuers.len() >= MAX_KNOWN_ISSUERS {
+        issuers.clear();
+    }
+    issuers.entry((certificate.to_owned(), trusted_cas.to_owned())).or_insert_with(verify).clone()
 }
 
 /// What the certificates of a node have to meet.
@@ -185,6 +198,11 @@ mod tests {
         };
         assert!(issue(&members, &other_key).is_err());
         let (first, second) = (issue(&members, &key).unwrap(), issue(&members, &key).unwrap());
+        let other_authority = CertificateAuthority::create("other").unwrap();
+        let other_ca = &other_authority.certificate_and_key().certificate;
+        for (cas, issuer) in [(ca, pki::ca_ids(ca).pop()), (other_ca, None), (ca, pki::ca_ids(ca).pop())] {
+            assert_eq!(find_issuer(&first.node, cas), issuer);
+        }
         let requirements = requirements(&node, ca, NOW);
         assert_eq!(
             requirements.check(&first),
