@@ -241,14 +241,15 @@ fn select_addresses(slices: &[&EndpointSlice], port_name: &str, includes_unready
     addresses.into_iter().collect()
 }
 
-enum EndpointReadiness {
+#[derive(PartialEq, Eq)]
+pub enum EndpointReadiness {
     Ready,
     /// The endpoint still answers, but will end soon.
     Terminating,
     Unready,
 }
 
-fn endpoint_readiness(endpoint: &Endpoint) -> EndpointReadiness {
+pub fn endpoint_readiness(endpoint: &Endpoint) -> EndpointReadiness {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     let is_ready = conditions.ready.unwrap_or(true);
     match (is_ready, conditions.serving.unwrap_or(is_ready) && conditions.terminating == Some(true)) {

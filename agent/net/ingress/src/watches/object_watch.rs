@@ -8,7 +8,8 @@ use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use ingress_server::routing::service_endpoints::{EndpointReadiness, endpoint_readiness};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use resources::rules::ingress_classes::IngressOwner;
 use tokio::sync::watch;
@@ -39,11 +40,7 @@ const MAX_PAUSE_FACTOR: usize = 25;
 /// Service has no ready endpoint. The slices of new applications do not count.
 pub(crate) fn has_changed_used_slice(before: &[Arc<EndpointSlice>], now: &[Arc<EndpointSlice>]) -> bool {
     let unchanged: HashSet<_> = now.iter().map(Arc::as_ptr).collect();
-    let is_serving = |endpoint: &Endpoint| {
-        let conditions = endpoint.conditions.as_ref();
-        conditions
-            .is_none_or(|conditions| conditions.ready != Some(false) || conditions.serving == Some(true))
-    };
+    let is_serving = |endpoint| endpoint_readiness(endpoint) != EndpointReadiness::Unready;
     let mut changed = before.iter().filter(|slice| !unchanged.contains(&Arc::as_ptr(slice)));
     changed.any(|slice| slice.endpoints.iter().flatten().any(is_serving))
 }
