@@ -102,17 +102,13 @@ def has_fallen_behind(results: Comparison, row: str) -> bool:
 
 
 def measure_baseline(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """This version and the previous release take turns in the first steps of the [API benchmark](#api), and in the
-    [power cut of three modelled boards](#on-the-model-of-a-pi-3). Each round of the rows for an idle node measures the agent
+    """This version and the previous release take turns in the first steps of `hack/bench api`, and in the
+    power cut of `hack/bench board`. Each round of the rows for an idle node measures the agent
     and the forwarder of two new nodes, one minute after their start.
 
     The benchmark judges the anonymous memory of an idle node, the rates of the API, the time of a list and the time after the
     power cut. It fails if a median is worse than the previous release's median by more than that release's range.
-    The rows without the word "anonymous" include the mapped pages of the program, which Linux can reclaim.
-
-    This version does more work for each pod than commit a33e4d3e. The leader always watches all pods for the list of problems,
-    and each pod gets default tolerations. The first JSON list after a write searches the object for unset fields that Python
-    clients need. In a profile of creations, the watch takes about a tenth of the time."""
+    The rows without the word "anonymous" include the mapped pages of the program, which Linux can reclaim."""
     previous = args.baseline or lab.run_command("hack/old-agent", "--release").strip()
     agents, client = {BRAMBLE: args.bin, PREVIOUS: previous}, load_generator("api-bench", args.client)
     results = Comparison(peer=PREVIOUS)

@@ -6,16 +6,16 @@ import random
 import statistics
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.board import workloads
-from benchmarks.board.baseline import PREVIOUS
 from benchmarks.board.card_trace import CardTrace
 from benchmarks.harness import lab
-from benchmarks.harness.report import BRAMBLE, Comparison
+from benchmarks.harness.report import Results, format_table
 from benchmarks.storage.volumes import create_empty_volume, enable_copies
 
 SENDER, RECEIVER = 1, 2
@@ -97,53 +97,53 @@ class Database:
             evict_from_page_cache(path)
 
 
-def list_missed_limit(results: Comparison, row: str, limit: float) -> list[str]:
-    return [f'"{row}" is above its limit of {limit}.'] if statistics.median(results.rows[row][BRAMBLE]) > limit else []
+def list_missed_limit(results: Results, row: str, limit: float) -> list[str]:
+    return [f'"{row}" is above its limit of {limit}.'] if statistics.median(results[row]) > limit else []
 
 
 def measure_line(args: argparse.Namespace) -> tuple[str, list[str]]:
     """**The copy of one appended line.** Two modelled boards copy a volume with 200 small files and a log. Each round appends a
     line, waits for the copy, syncs the receiver's card, and counts all writes to that card. The median may be 100 KiB."""
-    results, row = Comparison(peer=PREVIOUS), "written by the receiver for one line, KiB"
-    for side, program in {BRAMBLE: args.bin, PREVIOUS: args.baseline}.items():
-        with temporary_volume(program, "--board", args.board) as volume:
-            for name in ("log", *map(str, range(200))):
-                (volume / name).write_bytes(os.urandom(5000))
-            enable_copies()
+    results: Results = defaultdict(list)
+    row = "written by the receiver for one line, KiB"
+    with temporary_volume(args.bin, "--board", args.board) as volume:
+        for name in ("log", *map(str, range(200))):
+            (volume / name).write_bytes(os.urandom(5000))
+        enable_copies()
+        wait_for_commit()
+        trace = CardTrace(RECEIVER)
+        # The rounds below zero let the writes of the new cluster end.
+        for number in range(-3, min(args.rounds, 9)):
+            with (volume / "log").open("a") as log:
+                print(f"line {number}", file=log)
             wait_for_commit()
-            trace = CardTrace(RECEIVER)
-            # The rounds below zero let the writes of the new cluster end.
-            for number in range(-3, min(args.rounds, 9)):
-                with (volume / "log").open("a") as log:
-                    print(f"line {number}", file=log)
-                wait_for_commit()
-                sync_disk(RECEIVER)
-                written = trace.read_new_writes()
-                if number >= 0:
-                    owners = {owner.split("/", 7)[-1]: length for owner, length in written.most_common()}
-                    print(f"{side} wrote these bytes: {owners}", file=sys.stderr, flush=True)
-                    results.add(row, side, written.total() / 1024)
-    return results.format_table(), list_missed_limit(results, row, LINE_LIMIT_KIB)
+            sync_disk(RECEIVER)
+            written = trace.read_new_writes()
+            if number >= 0:
+                owners = {owner.split("/", 7)[-1]: length for owner, length in written.most_common()}
+                print(f"the receiver wrote these bytes: {owners}", file=sys.stderr, flush=True)
+                results[row].append(written.total() / 1024)
+    return format_table(results), list_missed_limit(results, row, LINE_LIMIT_KIB)
 
 
 def measure_database(args: argparse.Namespace) -> tuple[str, list[str]]:
     """**The copy of a busy database.** A file of 1.8 GB gets 100 changed pages before each copy, and two more each second. Both
     nodes have 900 MB of memory and disks without delays, whose traffic is counted. The receiver may read a hundredth of the file.
     The sender reads the whole file, because ext4 does not record which blocks have changed."""
-    results, row = Comparison(peer=PREVIOUS), "read by the receiver, MB"
-    for side, program in {BRAMBLE: args.bin, PREVIOUS: args.baseline}.items():
-        with temporary_volume(program, "--disk", "4G", "--memory", "900M") as volume:
-            database = Database(volume, 1800)
-            enable_copies()
-            wait_for_commit()
-            for _ in range(min(args.rounds, 3)):
-                sender, receiver = read_disk_counters(SENDER), read_disk_counters(RECEIVER)
-                database.prepare_next_copy()
-                wait_for_commit(database.change_rows)
-                results.add("read by the sender, MB", side, read_disk_counters(SENDER).read_mb - sender.read_mb)
-                results.add(row, side, read_disk_counters(RECEIVER).read_mb - receiver.read_mb)
-                results.add("written by the receiver, MB", side, read_disk_counters(RECEIVER).written_mb - receiver.written_mb)
-    return results.format_table(), list_missed_limit(results, row, RECEIVER_READ_LIMIT_MB)
+    results: Results = defaultdict(list)
+    row = "read by the receiver, MB"
+    with temporary_volume(args.bin, "--disk", "4G", "--memory", "900M") as volume:
+        database = Database(volume, 1800)
+        enable_copies()
+        wait_for_commit()
+        for _ in range(min(args.rounds, 3)):
+            sender, receiver = read_disk_counters(SENDER), read_disk_counters(RECEIVER)
+            database.prepare_next_copy()
+            wait_for_commit(database.change_rows)
+            results["read by the sender, MB"].append(read_disk_counters(SENDER).read_mb - sender.read_mb)
+            results[row].append(read_disk_counters(RECEIVER).read_mb - receiver.read_mb)
+            results["written by the receiver, MB"].append(read_disk_counters(RECEIVER).written_mb - receiver.written_mb)
+    return format_table(results), list_missed_limit(results, row, RECEIVER_READ_LIMIT_MB)
 
 
 def is_postponement_reported() -> bool:
@@ -154,30 +154,29 @@ def measure_time(args: argparse.Namespace) -> tuple[str, list[str]]:
     """**The time of a card.** Two modelled boards copy a changing file of 200 MB at an interval of 5 s. When Bramble has reported
     that it cannot keep this interval, the benchmark measures from the end of a copy to the end of the next copy. The time of the
     sender's card is computed from the bytes that it reads. The limit is 10 %."""
-    results, row = Comparison(peer=PREVIOUS), "time that the sender's card reads, %"
+    results: Results = defaultdict(list)
+    row = "time that the sender's card reads, %"
     missed: list[str] = []
-    for side, program in {BRAMBLE: args.bin, PREVIOUS: args.baseline}.items():
-        with temporary_volume(program, "--board", args.board) as volume:
-            pod = workloads.shell_pod_spec("sleep 9999") | {"nodeName": f"node{SENDER}"}
-            workloads.add_volume(pod, "/data", {"name": "data", "persistentVolumeClaim": {"claimName": "data"}})
-            lab.ApiClient().request("POST", workloads.PODS, {"metadata": {"name": "database"}, "spec": pod})
-            database = Database(volume, 200)
-            enable_copies()
+    with temporary_volume(args.bin, "--board", args.board) as volume:
+        pod = workloads.shell_pod_spec("sleep 9999") | {"nodeName": f"node{SENDER}"}
+        workloads.add_volume(pod, "/data", {"name": "data", "persistentVolumeClaim": {"claimName": "data"}})
+        lab.ApiClient().request("POST", workloads.PODS, {"metadata": {"name": "database"}, "spec": pod})
+        database = Database(volume, 200)
+        enable_copies()
+        wait_for_commit()
+        is_steady, started_at, before = False, time.monotonic(), read_disk_counters(SENDER)
+        for _ in range(15):
+            database.prepare_next_copy()
             wait_for_commit()
-            is_steady, started_at, before = side == PREVIOUS, time.monotonic(), read_disk_counters(SENDER)
-            for _ in range(15):
-                database.prepare_next_copy()
-                wait_for_commit()
-                seconds, read_mb = time.monotonic() - started_at, read_disk_counters(SENDER).read_mb - before.read_mb
-                started_at, before = time.monotonic(), read_disk_counters(SENDER)
-                percent = 100 * read_mb / CARD_READ_MB_PER_SECOND / seconds
-                print(f"{side} read {read_mb:.0f} MB in {seconds:.0f} s", file=sys.stderr, flush=True)
-                if is_steady:
-                    results.add(row, side, percent)
-                    break
-                # A shorter round was not postponed, and the question could outlast the next copy.
-                is_steady = seconds > 60 and is_postponement_reported()
-            else:
-                results.add_failure(row, side, "the copies were not postponed and reported")
-                missed.append("The copies of a large file were not postponed.")
-    return results.format_table(), missed or list_missed_limit(results, row, TIME_LIMIT_PERCENT)
+            seconds, read_mb = time.monotonic() - started_at, read_disk_counters(SENDER).read_mb - before.read_mb
+            started_at, before = time.monotonic(), read_disk_counters(SENDER)
+            percent = 100 * read_mb / CARD_READ_MB_PER_SECOND / seconds
+            print(f"the sender read {read_mb:.0f} MB in {seconds:.0f} s", file=sys.stderr, flush=True)
+            if is_steady:
+                results[row].append(percent)
+                break
+            # A shorter round was not postponed, and the question could outlast the next copy.
+            is_steady = seconds > 60 and is_postponement_reported()
+        else:
+            missed.append("The copies of a large file were not postponed.")
+    return format_table(results), missed or list_missed_limit(results, row, TIME_LIMIT_PERCENT)

@@ -6,7 +6,6 @@ import sys
 
 from benchmarks.board import copy_costs, default_copies, steady_loads
 from benchmarks.board.connection import STEP_ERRORS
-from benchmarks.harness import lab
 
 PARTS = {
     "crash-loop": steady_loads.measure_crash_loop,
@@ -20,16 +19,10 @@ PARTS = {
 
 
 def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Each load runs with this version and with the previous release. The first three loads use three
-    [modelled boards](#the-model-of-a-pi-3), and are extrapolated from minutes to a day. Each write that reaches a card counts for
-    the owner of its block. The cards are synced every 30 s, which stands for the default writeback of Linux. On a card image
-    in QEMU, five slow logs wrote 1 to 18 % more with these syncs than with the kernel's own writeback.
-
-    Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
-    The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
-    the operating system, the zeros with which a new Raft log file grows, the hourly status of Nodes, other rare events, and the
-    write amplification inside a card."""
-    args.baseline = args.baseline or lab.run_command("hack/old-agent", "--release").strip()
+    """The loads `crash-loop`, `logs` and `cron-job` use three [modelled boards](#the-model-of-a-pi-3), and are extrapolated from
+    minutes to a day. Each write that reaches a card counts for the owner of its block. The cards are synced every 30 s, which
+    stands for the default writeback of Linux. Snapshots, daily copies and the agent's log are too rare to observe, so their rows
+    are computed from their sizes. The operating system and the write amplification inside a card are not included."""
     sections: list[str] = []
     failed_checks: list[str] = []
     for name in args.parts or PARTS:

@@ -1,4 +1,4 @@
-"""Compares the memory of the shims with the previous release, conmon and containerd's shim."""
+"""Compares the memory of the shims with conmon and containerd's shim."""
 
 import argparse
 import json
@@ -14,7 +14,6 @@ from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import ProgramDirectory
 from benchmarks.harness.report import BRAMBLE, format_number
 
-PREVIOUS = "previous release"
 MAX_SHIM_KIB = 600
 SETTLING_SECONDS = 5
 # On the node.
@@ -117,18 +116,13 @@ def measure_shims(args: argparse.Namespace) -> tuple[str, list[str]]:
     include the [shim spawner](pods.md#shim-spawner). No figure includes the code of a program, Bramble's agent or
     containerd's daemon. Under Kubernetes, containerd needs one shim for each pod, not for each container.
     The limit for Bramble's first two rows is 600 KiB."""
-    previous = args.baseline or lab.run_command("hack/old-agent", "--release").strip()
     programs = ProgramDirectory("shim-bench", ["conmon", "containerd", "runc", "busybox-static"])
     with lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"):
         results = {BRAMBLE: measure_agent()}
-    with lab.temporary_cluster(previous, "--nodes", "1", "--no-workload"):
-        results[PREVIOUS] = measure_agent()
         peers = PeerRuntimes(programs)
         results |= {"conmon": peers.measure_conmon(), "containerd's shim": peers.measure_containerd()}
         versions = peers.describe_versions()
-    lines = [f"| KiB | {' | '.join(results)} | {BRAMBLE} / {PREVIOUS} |", "|---" * (len(results) + 2) + "|"]
-    for row, own_value in results[BRAMBLE].items():
-        values = [*(side[row] for side in results.values()), own_value / results[PREVIOUS][row]]
-        lines.append(f"| {row} | {' | '.join(map(format_number, values))} |")
+    lines = [f"| KiB | {' | '.join(results)} |", "|---" * (len(results) + 1) + "|"]
+    lines += [f"| {row} | {' | '.join(format_number(side[row]) for side in results.values())} |" for row in results[BRAMBLE]]
     missed = [row for row in (PRIVATE_ROW, PROPORTIONAL_ROW) if results[BRAMBLE][row] >= MAX_SHIM_KIB]
     return "\n".join([*lines, "", versions]), missed

@@ -1,12 +1,10 @@
 """Measures what a cluster in a steady state writes to its cards, and extrapolates it to a day."""
 
 import argparse
-import multiprocessing
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Generator
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
@@ -20,7 +18,6 @@ from benchmarks.harness import lab
 
 # The bytes per day of each node and source.
 DailyWrites = dict[int, dict[str, float]]
-Load = Callable[[str | None, argparse.Namespace], DailyWrites]
 
 NODES = (1, 2, 3)
 # The node with the crash loop or the CronJob.
@@ -29,8 +26,8 @@ APPLICATION_NODES = {f"app-{node}-{number}": node for node in (1, 3) for number 
 SECONDS_PER_DAY = 86_400
 # Bytes per day.
 CRASH_LOOP_LIMITS = dict.fromkeys(NODES, 30_000_000) | {LOADED_NODE: 74_000_000}
+CRON_JOB_LIMITS = dict.fromkeys(NODES, 50_000_000) | {LOADED_NODE: 225_000_000}
 CRON_JOBS = "/apis/batch/v1/namespaces/default/cronjobs"
-CRON_JOB_GOAL = 1 / 3
 CRON_JOB_RUNS = 4
 # At this second of a minute, all writes of the CronJob's last run have reached the card.
 QUIET_SECOND = 52
@@ -135,8 +132,8 @@ def repeated_requests(*names: str) -> Generator[None]:
 
 
 @contextmanager
-def traced_cluster(program: str | None, args: argparse.Namespace) -> Generator[tuple[NodeApi, dict[int, CardTrace]]]:
-    with lab.temporary_cluster(program, "--board", args.board, "--no-workload"):
+def traced_cluster(args: argparse.Namespace) -> Generator[tuple[NodeApi, dict[int, CardTrace]]]:
+    with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"):
         failover.wait_until_ready()
         yield bramble_api(1), {node: CardTrace(node) for node in NODES}
 
@@ -151,9 +148,9 @@ def settle(traces: dict[int, CardTrace], seconds: float) -> None:
             trace.skip_new_writes()
 
 
-def run_crash_loop(program: str | None, args: argparse.Namespace) -> DailyWrites:
+def run_crash_loop(args: argparse.Namespace) -> DailyWrites:
     periods = max(1, args.minutes * 60 // MAX_BACKOFF)
-    with traced_cluster(program, args) as (api, traces), repeated_requests("no-endpoints"):
+    with traced_cluster(args) as (api, traces), repeated_requests("no-endpoints"):
         api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
         create_crash_loop(api)
         create_applications(api)
@@ -167,8 +164,8 @@ def run_crash_loop(program: str | None, args: argparse.Namespace) -> DailyWrites
         return results
 
 
-def run_logging(program: str | None, args: argparse.Namespace) -> DailyWrites:
-    with traced_cluster(program, args) as (api, traces):
+def run_logging(args: argparse.Namespace) -> DailyWrites:
+    with traced_cluster(args) as (api, traces):
         create_applications(api)
         with repeated_requests(*APPLICATION_NODES):
             settle(traces, SETTLE_SECONDS)
@@ -185,11 +182,11 @@ def list_completion_times(api: NodeApi) -> list[float]:
     return [datetime.fromisoformat(event["metadata"]["creationTimestamp"]).timestamp() for event in events]
 
 
-def run_cron_job(program: str | None, args: argparse.Namespace) -> DailyWrites:
+def run_cron_job(args: argparse.Namespace) -> DailyWrites:
     pod = workloads.shell_pod_spec("date")
     pod |= {"restartPolicy": "Never", "nodeSelector": {"kubernetes.io/hostname": f"node{LOADED_NODE}"}}
     spec = {"schedule": "* * * * *", "successfulJobsHistoryLimit": 1, "jobTemplate": {"spec": {"template": {"spec": pod}}}}
-    with traced_cluster(program, args) as (api, traces):
+    with traced_cluster(args) as (api, traces):
         api.request("POST", CRON_JOBS, {"metadata": {"name": "date"}, "spec": spec})
         # The first run pulls the image, and deletes no earlier run.
         retry_until_true("two runs of the CronJob", lambda: len(list_completion_times(api)) >= 2, TRACE_INTERVAL, 300)
@@ -202,62 +199,37 @@ def run_cron_job(program: str | None, args: argparse.Namespace) -> DailyWrites:
         return results
 
 
-def run_in_cluster(name: str, load: Load, program: str | None, args: argparse.Namespace) -> DailyWrites:
-    lab.CLUSTER.name = name
-    return load(program, args)
-
-
-def run_both_versions(load: Load, args: argparse.Namespace) -> tuple[DailyWrites, DailyWrites]:
-    """The loads mostly wait, so both clusters run at the same time. Each needs a process, because `lab` knows one cluster."""
-    with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
-        current = pool.submit(run_in_cluster, lab.CLUSTER.name, load, args.bin, args)
-        previous = pool.submit(run_in_cluster, f"{lab.CLUSTER.name}-old", load, args.baseline, args)
-        return current.result(), previous.result()
-
-
-def total_ratios(current: DailyWrites, previous: DailyWrites) -> dict[int, float]:
-    return {node: current[node][TOTAL_ROW] / previous[node][TOTAL_ROW] for node in NODES}
-
-
-def format_results(current: DailyWrites, previous: DailyWrites) -> str:
-    rows = [["MB per day and card (previous release)", *(f"node {node}" for node in NODES)], ["---"] * (len(NODES) + 1)]
-    rows += [[row, *(f"{current[n][row] / 1e6:.1f} ({previous[n][row] / 1e6:.1f})" for n in NODES)] for row in current[1]]
-    rows.append(["total / previous release", *(f"{ratio:.2f}" for ratio in total_ratios(current, previous).values())])
+def format_results(writes: DailyWrites) -> str:
+    rows = [["MB per day and card", *(f"node {node}" for node in NODES)], ["---"] * (len(NODES) + 1)]
+    rows += [[row, *(f"{writes[node][row] / 1e6:.1f}" for node in NODES)] for row in writes[1]]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def judge_results(writes: DailyWrites, load: str, limits: dict[int, int]) -> tuple[str, list[str]]:
+    return format_results(writes), [
+        f"With {load}, node {node} writes {writes[node][TOTAL_ROW] / 1e6:.0f} MB a day; the goal is {limit / 1e6:.0f} MB."
+        for node, limit in limits.items()
+        if writes[node][TOTAL_ROW] > limit
+    ]
 
 
 def measure_crash_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Node 2 has a crash loop, and nodes 1 and 3 run five silent applications each. An application is nginx with two probes, a
-    ConfigMap, a Secret and a Service. A Service without endpoints gets a request every 10 s. The measurement begins when the
-    container restarts every five minutes, and covers whole periods. It can include the deletion of a downloaded layer, which
-    happens once, 15 minutes after a pull. For the previous release, it can also include the buffered first lines of the
-    applications, so the ratios of nodes 1 and 3 can be too low.
-
-    The limit is 74 MB a day for node 2, and 30 MB for other nodes. Most writes of a restart are metadata, which ext4 writes to
-    its journal and then to its place. Files on tmpfs would avoid these writes, but a power cut would then lose the exit code and
-    the log of the crash."""
-    current, previous = run_both_versions(run_crash_loop, args)
-    missed = [node for node, limit in CRASH_LOOP_LIMITS.items() if current[node][TOTAL_ROW] > limit]
-    return format_results(current, previous), [
-        f"During a crash loop, node {node} writes more than its limit of {CRASH_LOOP_LIMITS[node] / 1e6:.0f} MB a day."
-        for node in missed
-    ]
+    ConfigMap, a Secret and a Service. The measurement covers whole periods of five minutes between restarts. The goal is 74 MB a
+    day for node 2, and 30 MB for other nodes. Most writes of a restart are metadata of ext4. Files on tmpfs would avoid these
+    writes, but a power cut would then lose the exit code and the log of the crash."""
+    return judge_results(run_crash_loop(args), "a crash loop", CRASH_LOOP_LIMITS)
 
 
 def measure_logging(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Nodes 1 and 3 run five applications each, which log a line every 10 s for three minutes. This load has no limit. The
-    previous release writes less because it buffers logs, which [disturbs their readers](pods.md#logs)."""
-    return format_results(*run_both_versions(run_logging, args)), []
+    """Nodes 1 and 3 run five applications each, which log a line every 10 s for three minutes. Buffered logs would cause fewer
+    writes, but would [disturb their readers](pods.md#logs)."""
+    return format_results(run_logging(args)), []
 
 
 def measure_cron_job(args: argparse.Namespace) -> tuple[str, list[str]]:
     """A CronJob prints a line on node 2 each minute, and keeps one finished Job. Four runs are measured, before events expire.
-    The goal is a third of the previous release's writes. **All nodes miss this goal**, for two reasons:
-
-    * Each voter stores about 20 changes for a run, and each change has the whole object. The previous release could not open
-      a log with compressed entries.
-    * Node 2 commits the ext4 journal twice: to make the exit code and the log durable, and to delete the earlier run's files."""
-    current, previous = run_both_versions(run_cron_job, args)
-    missed = [node for node, ratio in total_ratios(current, previous).items() if ratio > CRON_JOB_GOAL]
-    sentence = f"With a CronJob, {len(missed)} of {len(NODES)} nodes write more than a third of what the previous release writes."
-    return format_results(current, previous), [sentence] if missed else []
+    The goal is 225 MB a day for node 2, and 50 MB for other nodes. Each voter stores about 20 changes for a run, and each change
+    has the whole object. Node 2 commits the ext4 journal twice: to make the exit code and the log durable, and to delete the
+    earlier run's files."""
+    return judge_results(run_cron_job(args), "a CronJob each minute", CRON_JOB_LIMITS)

@@ -87,9 +87,7 @@ class Comparison:
 
 
 def is_release_build(program: str | None) -> bool:
-    """A program does not record its profile, so this relies on the name of cargo's output directory, or of a card image."""
-    if program and program.endswith(".img"):
-        return not program.endswith("-quick.img")
+    """A program does not record its profile, so this relies on the name of cargo's output directory."""
     return not program or Path(program).resolve().parent.name == "release"
 
 
@@ -142,6 +140,8 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Build and test times",
 }
+# The manual describes only this version. These results belong in commit messages.
+COMPARISONS_OF_VERSIONS = ("baseline", "boot")
 
 
 def split_sections(text: str) -> dict[str, str]:
@@ -191,6 +191,9 @@ def write_sections(output: str) -> None:
     if not sections:
         sys.exit("found no section to publish; pass a file with the standard output of hack/bench")
     for title, body in sections.items():
+        if title.startswith(tuple(SECTION_TITLES[name] for name in COMPARISONS_OF_VERSIONS)):
+            print(f'not published, because the manual compares no versions: "{title}"', file=sys.stderr)
+            continue
         replace_section(RESULTS_PAGE, title, body)
     RESULTS_PAGE.write_text(state_origin_once(RESULTS_PAGE.read_text()))
 
@@ -204,7 +207,9 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
         description = f"As [without load](#failover), while {args.load} busy loops run on the three nodes together."
     if name in ("board", "baseline", "daily-writes", "noisy-clients") and args.board != DEFAULT_OPTIONS["board"]:
         title += f" ({args.board})"
-    body = f"\n{inspect.cleandoc(description)}\n\n{origin}{describe_build(args.bin)}\n\n{table}\n"
+    # The --bin of boot is a card image.
+    build = "" if name == "boot" else describe_build(args.bin)
+    body = f"\n{inspect.cleandoc(description)}\n\n{origin}{build}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
     if args.write:
         write_sections(f"## {title}\n{body}")

@@ -29,7 +29,7 @@ POWER_CUT = Figure(
     "three nodes: power returns -> ten sites answer, s",
     "about {1} s",
 )
-APPLICATIONS = Figure("small applications that fit on a node with 1 GB, in QEMU", "capacity", "applications", "{1}", "| 1 GB |")
+APPLICATIONS = Figure("small applications that fit on a node with 1 GB, in QEMU", "capacity", "applications", "{1}")
 README_FIGURES = [APPLICATIONS, IDLE_MEMORY, POWER_CUT]
 # The figures of each section of the summary page.
 FIGURES = {
@@ -57,7 +57,7 @@ FIGURES = {
     ],
     "Cards": [
         APPLICATIONS,
-        Figure("small applications that fit on a node with 512 MB, in QEMU", "capacity", "applications", "{1}", "| 512 MB |"),
+        Figure("small applications that fit on a node with 512 MB, in QEMU", "capacity", "applications", "{2}"),
         Figure("size of the compressed image for a Pi 3", "image", "compressed image, rpi-3", "{1} MiB"),
         Figure("time from the kernel's start to a ready node, in QEMU", "image", "virt: kernel start to Node Ready", "{1} s"),
     ],
