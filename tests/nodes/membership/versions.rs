@@ -3,6 +3,7 @@
 //! `BRAMBLE_OLD_BIN` is an agent that `hack/old-agent` has built, by default from the newest release.
 
 mod answers;
+mod notice;
 mod outdated;
 mod settings;
 mod workloads;

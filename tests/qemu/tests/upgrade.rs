@@ -357,6 +357,11 @@ fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
     let open_window = format!("{SHOW_WINDOW} \"$(date '+%a %H:%M')\" --index {index_url}");
     let output = master.run_successfully(&open_window, MINUTE)?;
     assert!(output.contains("Asia/Tokyo") && output.contains("open now"), "{output}");
+    wait_for_problem(&mut master, "UpdateHeldBack", "read a notice")?;
+    master.run_successfully(
+        &format!("$({SHOW_WINDOW} | grep -o 'kube-config upgrade --agree [0-9.]*[0-9]')"),
+        MINUTE,
+    )?;
     wait_for_problem(&mut master, "UpdateHeldBack", "No time server")?;
 
     master.run_successfully("kube-config auto-backup enable --at $(date -d 70sec +%R)", MINUTE)?;
