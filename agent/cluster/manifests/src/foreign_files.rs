@@ -1,10 +1,10 @@
 //! Finds the files of a repository that are meant for other programs, such as Helm, Kustomize or Renovate.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::{Component, Path, PathBuf};
 
 use resources::encoding::yaml::{read_document, read_documents};
-use resources::{find_builtin_by_kind, str_at};
+use resources::{array_at, find_builtin_by_kind, str_at};
 use serde_json::Value;
 
 use crate::file::{FileContent, ManifestFile, ManifestProblem};
@@ -12,11 +12,14 @@ use crate::file::{FileContent, ManifestFile, ManifestProblem};
 pub const CHART_FILE: &str = "Chart.yaml";
 const KUSTOMIZATION_FILES: [&str; 2] = ["kustomization.yaml", "kustomization.yml"];
 /// The fields of a Kustomization that leave the objects as their files define them.
-const NEUTRAL_FIELDS: [&str; 6] = ["apiVersion", "bases", "components", "kind", "metadata", "resources"];
+const NEUTRAL_FIELDS: [&str; 5] = ["apiVersion", "bases", "kind", "metadata", "resources"];
+/// The lists of files and directories from which a Kustomization takes its objects.
+const RESOURCE_LISTS: [&str; 3] = ["/bases", "/components", "/resources"];
 
 #[derive(Debug, Default)]
 pub(crate) struct ForeignFiles {
-    /// The directories of charts, the Kustomizations, their patches, and the inputs of their generators.
+    /// The directories of charts, the Kustomizations, their patches, the inputs of their generators, and the resources
+    /// that Kustomize would change.
     paths: HashSet<PathBuf>,
     /// The Kustomizations that ask for other objects than their files define.
     pub problems: Vec<ManifestProblem>,
@@ -25,6 +28,7 @@ pub(crate) struct ForeignFiles {
 impl ForeignFiles {
     pub(crate) fn find(files: &[ManifestFile]) -> Self {
         let mut foreign = Self::default();
+        let (mut resources_by_directory, mut changed_resources) = (HashMap::new(), Vec::<PathBuf>::new());
         for file in files {
             let path = Path::new(&file.path);
             let directory = path.parent().unwrap_or(path);
@@ -34,15 +38,27 @@ impl ForeignFiles {
             } else if path.ends_with(CHART_FILE) {
                 foreign.paths.insert(directory.to_owned());
             } else if let FileContent::Text(text) = &file.content
-                && let Some(Value::Object(mut fields)) = read_kustomization(path, text)
+                && let Some(kustomization) = read_kustomization(path, text)
+                && let Some(mut fields) = kustomization.as_object().cloned()
             {
                 foreign.paths.insert(path.to_owned());
                 fields.retain(|name, _| !NEUTRAL_FIELDS.contains(&name.as_str()));
                 fields.values().for_each(|value| foreign.add_named_files(directory, value));
+                let names = RESOURCE_LISTS
+                    .iter()
+                    .flat_map(|list| array_at(&kustomization, list))
+                    .filter_map(Value::as_str);
+                let resources: Vec<PathBuf> =
+                    names.map(|name| normalize_path(&directory.join(name))).collect();
+                if fields.is_empty() {
+                    resources_by_directory.insert(directory, resources);
+                } else {
+                    changed_resources.extend(resources);
+                }
                 foreign.problems.extend(fields.keys().next().map(|name| ManifestProblem {
                     file: file.path.clone(),
                     message: format!(
-                        "the field {name} has no effect, because each file is applied as it is: \
+                        "the field {name} needs Kustomize, so new files among the resources are not applied: \
                          replace the directory by the output of `kubectl kustomize`, or delete the field after the patch files"
                     ),
                     is_temporary: false,
@@ -57,6 +73,11 @@ impl ForeignFiles {
                     is_temporary: false,
                 });
             }
+        }
+        // Without its patches, an object could get the wrong namespace or lack its authentication.
+        while let Some(resource) = changed_resources.pop() {
+            changed_resources.extend(resources_by_directory.remove(resource.as_path()).unwrap_or_default());
+            foreign.paths.insert(resource);
         }
         foreign
     }

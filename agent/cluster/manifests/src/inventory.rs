@@ -260,13 +260,32 @@ mod tests {
         let plan = SyncPlan::new(&inventory, &files);
         let files: Vec<&str> = plan.problems.iter().map(|problem| problem.file.as_str()).collect();
         assert_eq!(files, ["kustomization.yaml", "old.yaml", "no-metadata.yaml", "syntax.yaml"]);
-        assert!(plan.problems[0].message.starts_with("the field patches has no effect"));
+        assert!(plan.problems[0].message.starts_with("the field patches needs Kustomize"));
         assert_eq!(plan.target, inventory);
 
         let files =
             checkout(&[("kustomization.yaml", "patches: [{path: patch.yaml"), ("patch.yaml", &patch)]);
         let plan = SyncPlan::new(&Inventory::default(), &files);
         assert_eq!((plan.objects.len(), plan.problems.len()), (0, 1));
+    }
+
+    #[test]
+    fn new_resources_that_kustomize_would_change_are_skipped() {
+        let inventory = SyncPlan::new(&Inventory::default(), &[text_file("base/old.yaml", &["old"])]).target;
+        for field in ["namespace: shop", "components: [../sign-in]"] {
+            let mut files = checkout(&[
+                ("base/kustomization.yaml", "resources: [web.yaml, old.yaml, ../common]"),
+                ("common/kustomization.yaml", "bases: [../base]"),
+                ("shop/kustomization.yaml", &format!("resources: [../base/, ./site.yaml]\n{field}")),
+            ]);
+            let paths =
+                ["base/old.yaml", "base/web.yaml", "common/db.yaml", "shop/site.yaml", "shop/unlisted.yaml"];
+            files.extend(paths.map(|path| text_file(path, &["new"])));
+            let plan = SyncPlan::new(&inventory, &files);
+            let applied: Vec<&str> = plan.objects.iter().map(|(path, _)| path.as_str()).collect();
+            assert_eq!(applied, ["base/old.yaml", "shop/unlisted.yaml"], "{field}");
+            assert_eq!(plan.problems.len(), 1, "{field}");
+        }
     }
 
     #[test]
