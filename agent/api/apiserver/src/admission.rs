@@ -82,6 +82,7 @@ fn ordered_plugins(
         (ALWAYS, Box::new(namespace_boundary::NamespaceBoundary)),
         ("Priority", Box::new(pods::priority::PodPriority)),
         ("DefaultTolerationSeconds", Box::new(pods::default_tolerations::DefaultTolerationSeconds)),
+        (ALWAYS, Box::new(default_classes::LegacyStorageClass)),
         ("DefaultStorageClass", Box::new(default_classes::DefaultStorageClass)),
         ("PersistentVolumeClaimResize", Box::new(default_classes::PersistentVolumeClaimResize)),
         ("StorageObjectInUseProtection", Box::new(storage_protection::StorageObjectInUseProtection)),

@@ -14,6 +14,27 @@ use crate::storage::ObjectStorage;
 const DEFAULT_INGRESS_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation by which older Ingresses name their class, instead of `spec.ingressClassName`.
 const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "/metadata/annotations/kubernetes.io~1ingress.class";
+/// The annotation by which older claims and volumes name their class, instead of `spec.storageClassName`.
+const LEGACY_STORAGE_CLASS_ANNOTATION: &str =
+    "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
+
+/// Copies the legacy annotation of a new claim or volume to an absent `spec.storageClassName`, because the controllers
+/// read only that field. Upstream's controllers read the annotation first.
+pub(super) struct LegacyStorageClass;
+
+impl AdmissionPlugin for LegacyStorageClass {
+    fn mutate(&self, _: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
+        for plural in ["persistentvolumeclaims", "persistentvolumes"] {
+            if let Some(object) = request.created_object("", plural)
+                && !object["spec"]["storageClassName"].is_string()
+                && let Some(class) = object.pointer(LEGACY_STORAGE_CLASS_ANNOTATION).cloned()
+            {
+                map_field_mut(ensure_map(object), "spec").insert("storageClassName".to_owned(), class);
+            }
+        }
+        Ok(())
+    }
+}
 
 /// Sets the StorageClass of new claims that name none.
 pub(super) struct DefaultStorageClass;

@@ -513,6 +513,24 @@ async fn claim_gets_the_default_storage_class() {
 }
 
 #[tokio::test]
+async fn legacy_annotation_selects_the_storage_class() {
+    let server = TestApiServer::new().await;
+    let metadata = |name: &str, class: &str| json!({"name": name, "annotations": {"volume.beta.kubernetes.io/storage-class": class}});
+    for (name, annotation, field, expected) in
+        [("a", "nfs", None, "nfs"), ("b", "", None, ""), ("c", "nfs", Some("fast"), "fast")]
+    {
+        let claim = json!({"metadata": metadata(name, annotation), "spec": {"storageClassName": field,
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+        let claim = server.create_object("/api/v1/namespaces/default/persistentvolumeclaims", claim).await;
+        assert_eq!(claim["spec"]["storageClassName"], expected, "{name}");
+    }
+    let volume = json!({"metadata": metadata("a", "nfs"), "spec": {"accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "1Gi"}, "nfs": {"server": "nas.test", "path": "/a"}}});
+    let volume = server.create_object("/api/v1/persistentvolumes", volume).await;
+    assert_eq!(volume["spec"]["storageClassName"], "nfs");
+}
+
+#[tokio::test]
 async fn lists_with_and_without_a_selector_are_equal() {
     let server = TestApiServer::new().await;
     for name in ["a", "b"] {
