@@ -62,6 +62,8 @@ pub(crate) struct IngressAnnotations {
     pub redirect: Option<UrlRedirect>,
     pub basic_auth: Option<BasicAuthAnnotations>,
     pub forward_auth: Option<ForwardAuth>,
+    /// `proxy-ssl-verify` is off, so an external host in `auth-url` can have any certificate.
+    pub skips_auth_tls_verification: bool,
     pub middlewares: Option<MiddlewareAnnotation>,
     /// Traefik's `router.tls.options`.
     pub tls_option: Option<String>,
@@ -229,6 +231,12 @@ impl IngressAnnotations {
                     if has_auth_url && ForwardAuthAnnotations::includes(name) =>
                 {
                     partial.forward_auth.read(name, value)
+                }
+                (AnnotationDialect::IngressNginx, "proxy-ssl-verify")
+                    if has_auth_url && is_harmless(dialect, &name, value) =>
+                {
+                    parsed.skips_auth_tls_verification = true;
+                    Ok(())
                 }
                 // Many examples have this line. Traefik ignores it, and here it would turn each path into `/`.
                 (AnnotationDialect::IngressNginx, "rewrite-target") if is_for_traefik && value == "/" => {

@@ -42,7 +42,7 @@ enum AuthFailure {
     ProtectedRoute,
     #[error("the URL matches only a route for all paths, which leads to the protected application")]
     ProtectedApplication,
-    #[error("no endpoint of the service responds")]
+    #[error("no endpoint of the service responds, or its certificate is not trusted")]
     Unreachable,
     #[error("the service took too long")]
     Timeout,

@@ -8,10 +8,11 @@ use http::request::Parts;
 use http::{Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use ingress_server::routing::filters::RequestFilter;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{PORTS, secret};
+use super::{PORTS, find_route, secret};
 use crate::tests::fixture::{
     TestObjects, TestProxy, build_routes, free_port, ingress, service, start_application, start_server,
 };
@@ -164,6 +165,24 @@ async fn url_can_name_a_site_of_this_proxy_or_another_host() {
         assert_eq!(service.last_request().uri, path);
     }
     assert_eq!(proxy.get_with("loop", "/", &[SESSION]).await.status, 500);
+}
+
+#[test]
+fn certificate_of_an_external_service_is_verified() {
+    let external = ("auth-url", "https://sso.example.test/verify");
+    for (annotations, expected) in [
+        (vec![external], true),
+        (vec![external, ("proxy-ssl-verify", "off")], false),
+        (vec![("auth-url", "https://auth.shop.svc:80/verify")], false),
+    ] {
+        let objects = [vec![site("a", &annotations)], service("auth", &[]), service("web", &[])].concat();
+        let built = build_routes(&TestObjects(objects), PORTS);
+        assert!(built.problems.is_empty(), "{:?}", built.problems);
+        let filters = &find_route(&built, 80, "a", "/").unwrap().policy.filters;
+        let [RequestFilter::ForwardAuth(auth)] = &filters[..] else { panic!("{filters:?}") };
+        let host = auth.backend.as_ref().unwrap().host.as_ref();
+        assert_eq!(host.is_some_and(|host| host.verifies_certificate), expected, "{annotations:?}");
+    }
 }
 
 #[tokio::test]

@@ -32,7 +32,11 @@ pub(super) fn add_authentication(
     }
     if let Some(auth) = annotations.forward_auth.take() {
         let namespace = ingress.namespace.as_deref().unwrap_or_default();
-        let backend = find_auth_backend(builder, ingress, &auth.url, namespace);
+        let mut backend = find_auth_backend(builder, ingress, &auth.url, namespace);
+        // Only external hosts have a name here. Without verification, a machine on the path could approve requests.
+        if let Some(host) = backend.as_mut().and_then(|backend| backend.host.as_mut()) {
+            Arc::make_mut(host).verifies_certificate = !annotations.skips_auth_tls_verification;
+        }
         annotations
             .policy
             .filters
