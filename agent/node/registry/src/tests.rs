@@ -23,7 +23,7 @@ use crate::{
 struct TestRegistry {
     registry: Arc<ImageRegistry>,
     router: axum::Router,
-    _settings: watch::Sender<RegistrySettings>,
+    settings: watch::Sender<RegistrySettings>,
 }
 
 struct TestResponse {
@@ -57,7 +57,7 @@ impl TestRegistry {
             is_from_home: true,
         };
         let router = registry_router(registry.clone()).layer(Extension(connection));
-        Self { registry, router, _settings: settings }
+        Self { registry, router, settings }
     }
 
     async fn send(&self, method: Method, path: &str, body: impl Into<Body>) -> TestResponse {
@@ -148,6 +148,37 @@ async fn images_of_unreachable_nodes_are_unavailable_but_not_unknown() {
         (Method::GET, unknown_blob_path.as_str(), StatusCode::NOT_FOUND),
     ] {
         assert_eq!(second.send(method, path, "").await.status, status, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn user_who_pulls_one_repository_gets_only_its_blobs() {
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
+    let nodes = [("a", new_node_content(dir.path(), "a"))];
+    // The second registry remembers no permissions of the pushes.
+    let [pusher, registry] = [(); 2].map(|()| TestRegistry::start(&api, "a", &nodes));
+    let (own, foreign) =
+        (pusher.push_blob("app", b"12345678").await, pusher.push_blob("other", b"abcdefgh").await);
+    pusher.push_image("app", "1", std::slice::from_ref(&own)).await;
+    pusher.push_image("other", "1", std::slice::from_ref(&foreign)).await;
+    let without_image = pusher.push_blob("writable", b"ABCDEFGH").await;
+    registry.settings.send_modify(|settings| settings.anonymous_pull = false);
+    api.lock_state().reviews.insert("subjectaccessreviews", |review| {
+        let request = &review["spec"]["resourceAttributes"];
+        let is_allowed =
+            request["name"] == "writable" || (request["name"] == "app" && request["verb"] == "get");
+        review["status"] = json!({"allowed": is_allowed});
+    });
+    for (repository, digest, status) in [
+        ("app", &own, StatusCode::OK),
+        ("app", &foreign, StatusCode::NOT_FOUND),
+        ("other", &foreign, StatusCode::FORBIDDEN),
+        ("writable", &without_image, StatusCode::OK),
+    ] {
+        for method in [Method::GET, Method::HEAD] {
+            let path = format!("/v2/{repository}/blobs/{digest}");
+            assert_eq!(registry.send(method, &path, "").await.status, status, "{path}");
+        }
     }
 }
 

@@ -25,6 +25,7 @@ use crate::blobs::copies::BlobCopies;
 use crate::blobs::store::BlobStore;
 use crate::blobs::unused::UnusedBlobs;
 use crate::objects::image_catalog::ImageCatalog;
+use crate::objects::image_repository::ImageRepositorySpec;
 use crate::objects::settings::RegistrySettings;
 use crate::peers::node_transport::{NodeBlobClient, NodeTransport};
 
@@ -157,6 +158,23 @@ impl ImageRegistry {
         }
     }
 
+    /// All repositories share one store, so the permission to pull from `repository` does not cover every digest.
+    async fn authorize_blob(
+        &self,
+        connection: &RegistryConnection,
+        parts: &Parts,
+        repository: &str,
+        digest: &str,
+    ) -> Result<(), RegistryApiError> {
+        let authorize = |access, name| self.access.authorize(connection, &parts.headers, access, name);
+        let has_blob = |spec: ImageRepositorySpec| spec.used_blobs().any(|blob| blob == digest);
+        // The empty name stands for all repositories. A client that pushes asks for blobs that no image uses yet.
+        let is_allowed = authorize(RepositoryAccess::Pull, "").await.is_ok()
+            || self.catalog.find(repository).await?.is_some_and(has_blob)
+            || authorize(RepositoryAccess::Push, repository).await.is_ok();
+        if is_allowed { Ok(()) } else { Err(RegistryApiError::unknown_blob(digest)) }
+    }
+
     async fn respond(
         &self,
         connection: &RegistryConnection,
@@ -200,7 +218,12 @@ impl ImageRegistry {
             RegistryResource::Manifest(repository, reference) => {
                 self.handle_manifest(repository, reference, parts, body).await
             }
-            RegistryResource::Blob(repository, digest) => self.handle_blob(repository, digest, parts).await,
+            RegistryResource::Blob(repository, digest) => {
+                if matches!(parts.method, Method::GET | Method::HEAD) {
+                    self.authorize_blob(connection, parts, repository, digest).await?;
+                }
+                self.handle_blob(repository, digest, parts).await
+            }
             RegistryResource::NewUpload(repository) => {
                 // A blob of another repository is only reused by clients that could pull it.
                 let may_mount = match query_parameter(parts, "from") {
