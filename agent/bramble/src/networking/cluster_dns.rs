@@ -77,6 +77,7 @@ impl ClusterDns {
         DnsConfig {
             sockets: Some(sockets),
             custom_names,
+            config_map_file: Some(self.config.data_dir.join("coredns-custom.json")),
             member_names: Some(member_names),
             announced_names: Some(self.announced_names.clone()),
             multicast_address: self.multicast_address,

@@ -14,7 +14,7 @@
 //!
 //! [`mdns`] resolves `bramble.local` and the names of sites on the LAN of the nodes.
 //!
-//! Nothing is stored on disk: after a restart the names are read from the API again.
+//! Only `coredns-custom` is stored on disk, for a start without the API. All other names are read from the API again.
 
 mod corefile;
 mod custom_names;
@@ -45,6 +45,7 @@ pub use upstream_health::{UpstreamHealth, is_short_cluster_name};
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
 };
 
@@ -78,6 +79,8 @@ pub struct DnsConfig {
     pub reverse_networks: Vec<IpNet>,
     /// Names that take precedence over all others.
     pub custom_names: CustomNames,
+    /// Keeps the data of `coredns-custom`, so that its names do not go upstream after a start without the API.
+    pub config_map_file: Option<PathBuf>,
     /// The names of the cluster's nodes. All others take precedence over them.
     pub member_names: Option<watch::Receiver<CustomNames>>,
     /// The names that the nodes announce with multicast DNS.
@@ -108,6 +111,7 @@ impl DnsConfig {
             upstream,
             reverse_networks,
             custom_names: CustomNames::default(),
+            config_map_file: None,
             member_names: None,
             announced_names: None,
             multicast_address: None,

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     CustomNames, DnsConfig, DnsError,
+    corefile::parse_custom_corefile,
     local_names::{LocalNames, NameUpdate},
     metrics::QueryTransport,
     query_handler::{QueryAction, QueryHandler},
@@ -142,6 +143,7 @@ impl DnsServer {
         let (watch_health, faults) = (self.config.watch_health.clone(), self.config.faults.clone());
         let (node_name, member_names) = (self.config.node_name.clone(), self.config.member_names.clone());
         let announced_names = self.config.announced_names.clone();
+        let config_map_file = self.config.config_map_file.clone();
         let stop = shutdown.child_token();
         let _stop_thread = stop.clone().drop_guard();
         let mut thread_end = self.start_thread(updates, stop).map_err(DnsError::Thread)?;
@@ -155,7 +157,7 @@ impl DnsServer {
                 Ok(Err(error)) => Err(DnsError::Thread(error)),
                 _ => Err(DnsError::TaskEnded),
             },
-            () = zone_sync::follow_cluster(client, &node_name, &watch_health, &faults, update_sender.clone()) => {
+            () = zone_sync::follow_cluster(client, &node_name, &watch_health, &faults, config_map_file, update_sender.clone()) => {
                 Err(DnsError::TaskEnded)
             }
             () = follow_names(member_names, NameUpdate::MemberNames, &update_sender) => Err(DnsError::TaskEnded),
@@ -202,7 +204,12 @@ impl DnsServer {
         );
         let handler =
             Rc::new(QueryHandler::new(names, forwarder, config.read_search_domains, config.metrics));
-        // Queries wait in the sockets meanwhile. Otherwise custom names would be sent to the upstream servers.
+        if let Some(file) = &config.config_map_file {
+            handler.apply_update(NameUpdate::ConfigMap(
+                parse_custom_corefile(&zone_sync::load_config_map(file)).0,
+            ));
+        }
+        // Queries wait in the sockets meanwhile, because the saved ConfigMap can be missing or outdated.
         if timeout(config_map_timeout, apply_updates_until_config_map(&mut updates, &handler)).await.is_err()
         {
             tracing::info!(

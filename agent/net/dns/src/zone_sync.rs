@@ -1,7 +1,8 @@
 //! Follows Services, EndpointSlices and the ConfigMap with custom names.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
+    path::{Path, PathBuf},
     pin::pin,
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
@@ -31,6 +32,7 @@ pub(crate) async fn follow_cluster(
     node_name: &str,
     watch_health: &WatchHealth,
     faults: &FaultRegistry,
+    config_map_file: Option<PathBuf>,
     updates: mpsc::Sender<NameUpdate>,
 ) {
     let services = ListWatch::<Service>::new(ResourceApi::all(client.clone()))
@@ -42,7 +44,7 @@ pub(crate) async fn follow_cluster(
     tokio::select! {
         () = follow_zone_objects(services, &updates, &incomplete_lists) => {}
         () = follow_zone_objects(slices, &updates, &incomplete_lists) => {}
-        () = follow_custom_config_map(client, node_name, faults, &updates) => {}
+        () = follow_custom_config_map(client, node_name, faults, config_map_file, &updates) => {}
         () = send_checkpoints(&progress, &updates) => {}
     }
 }
@@ -175,6 +177,7 @@ async fn follow_custom_config_map(
     client: ApiClient,
     node_name: &str,
     faults: &FaultRegistry,
+    file: Option<PathBuf>,
     updates: &mpsc::Sender<NameUpdate>,
 ) {
     let reporter = faults.add_reporter(Duration::ZERO);
@@ -187,8 +190,8 @@ async fn follow_custom_config_map(
         let mut changes = pin!(list_watch.store_in(&store));
         while changes.next().await.is_some() {
             let config_map = store.state().pop().unwrap_or_default();
-            let (corefile, problems) =
-                parse_custom_corefile(config_map.data.as_ref().unwrap_or(&Default::default()));
+            let data = config_map.data.clone().unwrap_or_default();
+            let (corefile, problems) = parse_custom_corefile(&data);
             reporter.set(problems.first().map(describe_ignored_line));
             for problem in problems {
                 tracing::warn!(%problem, "ignored line of ConfigMap {CUSTOM_CONFIG_MAP}");
@@ -200,11 +203,27 @@ async fn follow_custom_config_map(
             if updates.send(NameUpdate::ConfigMap(corefile)).await.is_err() {
                 return;
             }
+            if let Some(file) = file.clone() {
+                sys::run_blocking(move || save_config_map(&file, &data)).await;
+            }
         }
     };
     tokio::select! {
         () = follow_changes => {}
         () = write_events => {}
+    }
+}
+
+/// A missing or damaged file counts as an empty ConfigMap.
+pub(crate) fn load_config_map(file: &Path) -> BTreeMap<String, String> {
+    state_file::load_json(file).ok().flatten().unwrap_or_default()
+}
+
+fn save_config_map(file: &Path, data: &BTreeMap<String, String>) {
+    if load_config_map(file) != *data
+        && let Err(error) = state_file::save_json(file, data, 0o600)
+    {
+        tracing::warn!(error = &error as &dyn std::error::Error, "cannot save ConfigMap {CUSTOM_CONFIG_MAP}");
     }
 }
 

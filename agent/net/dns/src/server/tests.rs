@@ -477,3 +477,31 @@ async fn external_names_resolve_if_the_config_map_is_never_listed() {
     let server = start_bound_server(bind_server(vec![upstream.address], Duration::from_millis(1)));
     assert_eq!(server.query("example.org.").await.answers.len(), 1);
 }
+
+#[tokio::test]
+async fn custom_names_survive_a_start_without_the_api() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("coredns-custom.json");
+    let upstream = UpstreamServer::start(address_response).await;
+    let bind = || {
+        let mut server = bind_server(vec![upstream.address], Duration::from_millis(1));
+        server.config.config_map_file = Some(file.clone());
+        server
+    };
+    let api = api_client::testing::FakeApiServer::new();
+    let config_map = serde_json::json!({"metadata": {"name": "coredns-custom", "namespace": "kube-system"},
+        "data": {"NodeHosts": "192.168.1.50 nas.home"}});
+    api.put("/api/v1/namespaces/kube-system/configmaps/coredns-custom", config_map);
+    let wait_for_file = async {
+        while !file.exists() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        result = bind().run(api.client(), CancellationToken::new()) => panic!("{result:?}"),
+        result = timeout(Duration::from_secs(180), wait_for_file) => result.unwrap(),
+    }
+    let response = start_bound_server(bind()).query("nas.home.").await;
+    assert_eq!(response.answers[0].data, RData::A(A::new(192, 168, 1, 50)));
+    assert_eq!(upstream.query_count(), 0);
+}
