@@ -22,6 +22,7 @@ use kube_core::{
     ApiResource, DynamicObject, GroupVersionKind, PartialObjectMeta,
     params::{DeleteParams, ListParams, Patch},
 };
+use problem_kinds::{ObjectFault, ProblemKind, Remedy, UpdateImpact};
 use resources::rules::static_charts::{
     STATIC_CHART_KEY, STATIC_CHART_NAMESPACE, STATIC_CHART_SECRET_PREFIX, static_chart_secret_name,
 };
@@ -42,6 +43,8 @@ pub(crate) const HELM_GROUP: &str = "helm.cattle.io";
 const HELM_API_VERSION: &str = "helm.cattle.io/v1";
 pub(crate) const CHART_KIND: &str = "HelmChart";
 const CONFIG_KIND: &str = "HelmChartConfig";
+/// The chart with which k3s installs its ingress controller.
+const TRAEFIK_CHART: &str = "traefik";
 const COMPONENT: &str = "helm-controller";
 const FIELD_MANAGER: &str = "bramble-helm-controller";
 /// Secrets with these prefixes belong to Helm or to this controller, and contain no values of users.
@@ -110,9 +113,15 @@ fn chart_of_job(change: &ObjectChange<'_, Job>) -> Vec<ObjectName> {
 }
 
 fn reconcile_chart(namespace: &str, name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
-    let kind = cx.cluster.kinds.as_ref().and_then(|kinds| kinds.find(HELM_API_VERSION, CHART_KIND));
-    let entry = kind.and_then(|kind| cx.cluster.metadata.get_by_name(kind, namespace, name));
-    let Some(entry) = entry else { return ReconcileOutcome::default() };
+    let find_object = |kind: &str| {
+        let kind = cx.cluster.kinds.as_ref()?.find(HELM_API_VERSION, kind)?;
+        cx.cluster.metadata.get_by_name(kind, namespace, name)
+    };
+    let Some(entry) = find_object(CHART_KIND) else {
+        let has_unused_values = name == TRAEFIK_CHART && find_object(CONFIG_KIND).is_some();
+        let fault = has_unused_values.then(|| Box::new(describe_unused_traefik_values(namespace)));
+        return ReconcileOutcome { fault, ..ReconcileOutcome::default() };
+    };
     // A Job of an earlier chart with this name is about to be deleted.
     let find_job = |job_name: String| {
         let job = cx.cluster.jobs.get(namespace, &job_name);
@@ -135,6 +144,24 @@ fn reconcile_chart(namespace: &str, name: &str, cx: &ReconcileContext<'_>) -> Re
     };
     let requeue_after = retry_wait.filter(|wait| !wait.is_zero());
     ReconcileOutcome { requeue_after, ..ReconcileOutcome::new(vec![ApiWrite::Perform(Arc::new(action))]) }
+}
+
+/// On k3s, these values can restrict the access to all sites.
+fn describe_unused_traefik_values(namespace: &str) -> ObjectFault {
+    let fault = ObjectFault::new(ProblemKind::KeepsWarning, CONFIG_KIND, namespace, TRAEFIK_CHART);
+    let advice = format!(
+        "Run the commands that `{} -o yaml | kube-config check --manifests -` prints",
+        fault.kubectl_command("get", "helmchartconfig")
+    );
+    let removal = "Then delete the HelmChartConfig, also from your manifests";
+    let remedy = Remedy::new().advise(advice).correct_object(removal, CONFIG_KIND, namespace, TRAEFIK_CHART);
+    let explanation = "The HelmChartConfig traefik has no effect, because no HelmChart installs Traefik.";
+    let detail = "Default middlewares and source ranges in its values do not protect your sites.";
+    fault
+        .with_explanation(explanation)
+        .with_remedy(remedy)
+        .with_detail(detail)
+        .with_update_impact(UpdateImpact::Harmless)
 }
 
 /// Does the next step of a chart's release.

@@ -7,7 +7,8 @@ use super::{
 };
 use crate::cache::kind::{KindId, KindInfo, TypedKind};
 use crate::cleanup::garbage_collector::GARBAGE_COLLECTOR;
-use crate::testing::ControllerFixture;
+use crate::framework::controller::ReconcileKey;
+use crate::testing::{ControllerFixture, run_reconcile, test_config};
 
 /// An API with the kinds of charts and their configurations.
 struct ChartFixture {
@@ -98,6 +99,21 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     assert!(api.chart().is_some(), "the chart stays until Helm has uninstalled it");
     api.finish_job("helm-delete-web", "Complete");
     assert!(api.chart().is_none());
+}
+
+#[test]
+fn values_of_traefik_without_their_chart_are_a_fault() {
+    let mut api = ChartFixture::new();
+    let mut has_fault_after_creating = |kind: KindId, name: &str| {
+        let object = json!({"metadata": {"name": name, "namespace": "default"}, "spec": {}});
+        api.fixture.sim.create(kind, object).unwrap();
+        let (now, key) =
+            (tokio::time::Instant::now(), ReconcileKey::new(&HELM_CHART_CONTROLLER, "default", name));
+        run_reconcile(&api.fixture.sim.cluster_state(now), &key, &test_config(), now, 1).fault.is_some()
+    };
+    assert!(!has_fault_after_creating(api.config_kind, "web"));
+    assert!(has_fault_after_creating(api.config_kind, "traefik"));
+    assert!(!has_fault_after_creating(api.chart_kind, "traefik"));
 }
 
 #[test]
