@@ -436,6 +436,15 @@ mod tests {
         assert!(!has_no_cluster_after(&lost_connection, &socket).await);
     }
 
+    #[tokio::test]
+    async fn member_of_a_cluster_restores_missing_data_without_a_question() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("agent.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(async move { answer_with_role(&listener, "master").await });
+        restore::confirm_cluster_restore(&socket, Confirmation::Ask).await.unwrap();
+    }
+
     mod as_root {
         use std::os::unix::fs::{FileExt, MetadataExt, chown};
 

@@ -11,7 +11,7 @@ use auto_backup::format_local_time;
 use clap::{ArgGroup, Args};
 
 use super::target::read_recovery_key;
-use crate::agent_request::{fetch_from_agent, post_to_agent};
+use crate::agent_request::{fetch_from_agent, post_to_agent, request_agent_info};
 use crate::commands::install;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
@@ -122,11 +122,17 @@ async fn restore_cluster(
     confirmation: Confirmation,
 ) -> Result<()> {
     install::require_memory_controller()?;
-    // The agent restores only a cluster that no longer runs, so a script needs no `--yes`.
-    if confirmation == Confirmation::Ask {
+    confirm_cluster_restore(socket, confirmation).await?;
+    Ok(post_to_agent(socket, &AutoRestoreRequest { key, at: args.at.clone(), address: args.address }).await?)
+}
+
+/// The agent restores only a cluster that no longer runs, so a script needs no `--yes`. A member of a cluster only adds
+/// missing data.
+pub(super) async fn confirm_cluster_restore(socket: &Path, confirmation: Confirmation) -> Result<()> {
+    if confirmation == Confirmation::Ask && !request_agent_info(socket).await?.role.is_in_cluster() {
         confirm_destruction(confirmation, RESTORE_LOSS)?;
     }
-    Ok(post_to_agent(socket, &AutoRestoreRequest { key, at: args.at.clone(), address: args.address }).await?)
+    Ok(())
 }
 
 fn print_plan(plan: &NamespacePlanSummary) {
