@@ -136,7 +136,7 @@ class HouseholdCluster:
             f"until: laptop: curl {nas}",
             f"kube-config auto-backup enable rest:http://{nas}/ --at $(date -d -1hour +%R)",
             "kube-config auto-backup key | tee recovery-key.txt > {shared}/recovery-key.txt",
-            "kube-config backup --volumes {shared}/volumes.backup",
+            "kube-config backup --volumes {shared}/volumes.backup --yes",
             "4: cp -r {shared}/. .",
         )
 

@@ -9,6 +9,7 @@ mod ssh_hint;
 pub(crate) mod target;
 
 use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -17,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use agent_socket::{AgentRequestError, BackupRequest, DiskSpaceRequest, RestoreRequest, describe_age};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
@@ -25,6 +26,7 @@ use cluster::backup::{self, BackupError, IncludedVolumes, Manifest, StateBackup}
 use jiff::Timestamp;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;
+use volume_copy::SourceTree;
 
 use self::restore::RESTORE_LOSS;
 use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
@@ -129,7 +131,7 @@ pub(crate) async fn run_backup(
     let write = |mut output: &mut dyn Write| {
         output.write_all(&archive)?;
         if let Some(volumes) = &manifest.volumes {
-            append_volumes(&volumes_directory()?, volumes, &mut output)?;
+            append_volumes(&volumes_directory()?, volumes, confirmation, &mut output)?;
         }
         anyhow::Ok(output.flush()?)
     };
@@ -167,25 +169,68 @@ fn find_parent_of_volume<'a>(directory: &'a Path, name: &str) -> Option<&'a Path
     [directory, Path::new(LOCAL_VOLUMES_DIR)].into_iter().find(|parent| parent.join(name).exists())
 }
 
-fn append_volumes(directory: &Path, volumes: &IncludedVolumes, output: &mut dyn Write) -> Result<()> {
+fn append_volumes(
+    directory: &Path,
+    volumes: &IncludedVolumes,
+    confirmation: Confirmation,
+    output: &mut dyn Write,
+) -> Result<()> {
     if volumes.names.is_empty() {
         return Ok(backup::write_volumes(io::empty(), output)?);
     }
     let mut command = Command::new("tar");
     command.args(["--create", "--sparse", "--one-file-system"]).args(TAR_OPTIONS);
+    let mut earlier_hashes = Vec::new();
     for name in &volumes.names {
-        command.arg("--directory").arg(find_parent_of_volume(directory, name).unwrap_or(directory)).arg(name);
+        let parent = find_parent_of_volume(directory, name).unwrap_or(directory);
+        command.arg("--directory").arg(parent).arg(name);
+        earlier_hashes.push((name.as_str(), parent, hash_file_versions(&parent.join(name))));
     }
     let mut tar = command.stdout(Stdio::piped()).spawn().context("cannot run tar")?;
     let archive = tar.stdout.take().context("tar has no output")?;
-    backup::write_volumes(archive, output)?;
+    backup::write_volumes(archive, &mut *output)?;
     let status = tar.wait()?;
-    if status.code() == Some(TAR_FILES_CHANGED) {
-        eprintln!("warning: pods wrote to their volumes meanwhile, so these files may be inconsistent");
-    } else {
-        ensure!(status.success(), "tar failed ({status})");
+    // tar misses a change between two of its reads, such as of a database and of its journal.
+    earlier_hashes.retain(|(name, parent, hash)| hash_file_versions(&parent.join(name)) != *hash);
+    let changed_names = Vec::from_iter(earlier_hashes.iter().map(|(name, ..)| *name));
+    let result = match status.code() {
+        Some(0) if changed_names.is_empty() => Ok(()),
+        Some(0 | TAR_FILES_CHANGED) => confirm_changed_volumes(&changed_names, confirmation),
+        _ => Err(anyhow!("tar failed ({status})")),
+    };
+    if result.is_err() {
+        // The standard output already has the archive. A restore refuses a backup with further bytes.
+        output.write_all(b"failed")?;
     }
-    Ok(())
+    result
+}
+
+/// The hash differs after any change in the directory. Errors are left to tar, which names the file.
+fn hash_file_versions(directory: &Path) -> u64 {
+    // A write through a memory mapping changes the ctime only if the page is clean.
+    let _ = File::open(directory).map(rustix::fs::syncfs);
+    let mut hasher = DefaultHasher::new();
+    let _ = SourceTree::open(directory).and_then(|tree| {
+        tree.walk(|entry| {
+            let status = &entry.status;
+            (status.stx_ino, status.stx_size, status.stx_ctime.tv_sec, status.stx_ctime.tv_nsec)
+                .hash(&mut hasher);
+            Ok(())
+        })
+    });
+    hasher.finish()
+}
+
+fn confirm_changed_volumes(names: &[&str], confirmation: Confirmation) -> Result<()> {
+    let volumes = if names.is_empty() { "their volumes".to_owned() } else { names.join(", ") };
+    let risk = format!(
+        "Pods wrote to {volumes} during the backup, so a database in this backup may be unusable. To avoid this, stop \
+         these pods first, or use `kube-config auto-backup`."
+    );
+    if confirmation == Confirmation::Given {
+        eprintln!("warning: {risk}");
+    }
+    confirm_destruction(confirmation, &risk)
 }
 
 /// Executes `kube-config restore`.
@@ -406,6 +451,44 @@ mod tests {
         );
     }
 
+    /// Collects a backup, and appends its bytes to a file of a volume, as a running pod would change that file.
+    struct ChangingOutput {
+        backup: Vec<u8>,
+        journal: File,
+    }
+
+    impl Write for ChangingOutput {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.journal.write_all(bytes)?;
+            self.backup.write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn backup_of_a_changing_volume_is_valid_only_if_the_owner_agrees() {
+        let dir = tempfile::tempdir().unwrap();
+        let manifest = manifest_with_volumes(&["pvc-1", "pvc-2"]);
+        let volumes = manifest.volumes.as_ref().unwrap();
+        volumes.names.iter().for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
+        let back_up = |confirmation| {
+            let journal = File::create(dir.path().join("pvc-2/journal")).unwrap();
+            let mut output = ChangingOutput { backup: Vec::new(), journal };
+            let result = append_volumes(dir.path(), volumes, confirmation, &mut output);
+            assert_eq!(
+                backup::read_volumes(&manifest, &output.backup[..], io::sink()).is_ok(),
+                result.is_ok()
+            );
+            result
+        };
+        let error = back_up(Confirmation::NoTerminal).unwrap_err().to_string();
+        assert!(error.contains("Pods wrote to pvc-2 during"), "{error}");
+        back_up(Confirmation::Given).unwrap();
+    }
+
     /// Answers one request for the node's role.
     async fn answer_with_role(listener: &tokio::net::UnixListener, role: &str) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -469,7 +552,7 @@ mod tests {
             let volumes = manifest.volumes.as_ref().unwrap();
             fs::create_dir(old_disk.path().join("pvc-2")).unwrap();
             let mut bytes = Vec::new();
-            append_volumes(old_disk.path(), volumes, &mut bytes).unwrap();
+            append_volumes(old_disk.path(), volumes, Confirmation::NoTerminal, &mut bytes).unwrap();
             assert!(bytes.len() < 1 << 20, "{} bytes", bytes.len());
 
             let directory = new_disk.path().join("volumes");
