@@ -21,6 +21,9 @@ const ELECTION_TIME: Duration = Duration::from_secs(1);
 /// Each check makes the agent ask the leader for its health.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Limits the requests that a command can do without. They would wait for minutes in a cluster without a leader.
+pub(crate) const OPTIONAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Why a request to the agent failed, with instructions for the user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentCommandError {

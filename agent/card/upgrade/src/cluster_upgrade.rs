@@ -24,9 +24,9 @@ use serde_json::{Value, json};
 pub use self::plan::UpgradeStopReason;
 pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id, card_version};
 use crate::annotations::{
-    MANUAL_UPGRADE_ANNOTATION, UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION,
-    UPGRADE_STATUS_ANNOTATION, UPGRADE_STOP_ANNOTATION, UpgradeProgress, UpgradeRequest, UpgradeStatus,
-    cordon_patch, parse_annotation,
+    FALL_BACK_ANNOTATION, FALL_BACK_REASON, MANUAL_UPGRADE_ANNOTATION, UPGRADE_CORDON_ANNOTATION,
+    UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UPGRADE_STOP_ANNOTATION, UpgradeProgress,
+    UpgradeRequest, UpgradeStatus, cordon_patch, is_node_upgrading, parse_annotation,
 };
 use crate::drain::{DrainError, drain_node};
 use crate::window::record::UpdateWindowError;
@@ -173,6 +173,33 @@ async fn drain_for_reboot(
         }
         None => Ok(()),
     }
+}
+
+/// Marks the version that the owner leaves as rolled back, so that the window does not install that version again.
+/// If a director has requested the version, the node's agent reports the fallback instead.
+pub async fn record_fall_back(client: &ApiClient, name: &str, version: &str) -> Result<(), ApiError> {
+    let node = ResourceApi::<Node>::all(client.clone()).get(name).await?;
+    let was_requested =
+        parse_annotation::<UpgradeStatus>(&node, UPGRADE_STATUS_ANNOTATION).is_some_and(|status| {
+            status.progress == UpgradeProgress::Done && targets::version_in_id(&status.id) == version
+        });
+    if was_requested || is_node_upgrading(&node) {
+        return Ok(());
+    }
+    let status = UpgradeStatus {
+        id: format!("{version}-local"),
+        boot: String::new(),
+        slot: String::new(),
+        progress: UpgradeProgress::Failed(FALL_BACK_REASON.to_owned()),
+        rolled_back: true,
+    };
+    // The agent would repeat an earlier request that has lost its status.
+    let annotations = json!({
+        UPGRADE_STATUS_ANNOTATION: json!(status).to_string(),
+        UPGRADE_REQUEST_ANNOTATION: null,
+        FALL_BACK_ANNOTATION: null,
+    });
+    patch_node(client, name, json!({"metadata": {"annotations": annotations}})).await
 }
 
 pub(crate) async fn patch_node(client: &ApiClient, node: &str, patch: Value) -> Result<(), ApiError> {

@@ -43,7 +43,7 @@ pub use card::CardError;
 pub use card_system::CardSystem;
 pub use cluster_upgrade::{
     BundleSelectionError, ClusterUpdateSource, ClusterUpgradeError, UpgradeStopReason, bundle_id,
-    card_version, list_nodes,
+    card_version, list_nodes, record_fall_back,
 };
 pub use host::{RebootError, reboot_machine};
 pub use install::{UpdateMismatch, UpgradeError};

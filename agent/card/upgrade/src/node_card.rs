@@ -51,6 +51,12 @@ impl NodeCard {
         self.running_slot
     }
 
+    /// # Errors
+    /// If os-release cannot be read, or has no version.
+    pub fn read_running_version(&self) -> Result<String, CardError> {
+        Ok(host::running_system(self.running_slot, false)?.version)
+    }
+
     /// Reads the boot state. This needs neither the lock, which an update holds for minutes, nor a writable
     /// boot partition.
     ///

@@ -9,7 +9,7 @@ use update_bundle::ReleaseNotice;
 use super::decisions::find_risks;
 use super::*;
 use crate::annotations::{ROLLBACK_REASON, UpgradeProgress, cordon_patch};
-use crate::cluster_upgrade::{patch_node, upgrade_node};
+use crate::cluster_upgrade::{patch_node, record_fall_back, upgrade_node};
 use crate::testing::{SimulatedAgent, TestReleases, list_of};
 
 const WEEK_MINUTES: i64 = 7 * 24 * 60;
@@ -103,6 +103,23 @@ async fn rollback_stops_updates_until_the_next_release() {
     assert_eq!(leader.lead_in_week(1).await, "");
     leader.assert_result(UpdateOutcome::RolledBack, "0.2.0 was rolled back on n2").await;
     leader.releases.publish("rpi-3", "0.2.1");
+    assert_eq!(leader.lead_in_week(2).await, "n2 n3 n1");
+}
+
+#[tokio::test]
+async fn fallback_after_an_upgrade_of_one_node_stops_updates_until_the_next_release() {
+    let mut leader = SimulatedAgent::start().await;
+    let client = leader.cluster.client();
+    assert_eq!(leader.lead(15).await, "n2 n3 n1");
+    let node = leader.cluster.node("n2");
+    record_fall_back(&client, "n2", "0.2.0").await.unwrap();
+    assert_eq!(leader.cluster.node("n2"), node, "the agent reports the fallback from a requested version");
+
+    leader.releases.publish("rpi-3", "0.3.0");
+    record_fall_back(&client, "n2", "0.3.0").await.unwrap();
+    assert_eq!(leader.lead_in_week(1).await, "");
+    leader.assert_result(UpdateOutcome::RolledBack, "0.3.0 was rolled back on n2").await;
+    leader.releases.publish("rpi-3", "0.3.1");
     assert_eq!(leader.lead_in_week(2).await, "n2 n3 n1");
 }
 

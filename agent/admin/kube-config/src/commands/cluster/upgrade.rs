@@ -15,7 +15,7 @@ use update_bundle::{ReleaseNotice, TrustedKeys};
 use upgrade::manual::{ClusterUpgradeStatus, ManualUpgradeOptions};
 use upgrade::{ClusterUpdateSource, NodeCard, RollbackReport, UPDATE_KEYS_DIRECTORY, UpdateOptions};
 
-use crate::agent_request::{connect_as_administrator, request_agent_info};
+use crate::agent_request::{OPTIONAL_REQUEST_TIMEOUT, connect_as_administrator, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
@@ -117,6 +117,15 @@ pub(crate) async fn run(
     }
     if args.fall_back {
         println!("Slot {} boots next.", card.select_other_slot()?);
+        // The agent reports its own fallbacks.
+        if !args.die_with_parent
+            && let Err(error) = report_fall_back(&card, socket).await
+        {
+            eprintln!(
+                "warning: cannot report the fallback to the cluster: {error:#}. If this node was upgraded without --cluster, \
+                 automatic updates install the release again: `kube-config upgrade --window off` stops them"
+            );
+        }
     } else {
         let location = match &args.bundle {
             Some(location) => location.clone(),
@@ -138,6 +147,18 @@ pub(crate) async fn run(
         return Ok(());
     }
     Ok(upgrade::reboot_machine()?)
+}
+
+async fn report_fall_back(card: &NodeCard, socket: &Path) -> Result<()> {
+    let report = async {
+        let info = request_agent_info(socket).await?;
+        if info.role.is_in_cluster() {
+            let client = connect_as_administrator(socket).await?;
+            upgrade::record_fall_back(&client, &info.node, &card.read_running_version()?).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::time::timeout(OPTIONAL_REQUEST_TIMEOUT, report).await.context("the cluster does not answer")?
 }
 
 /// Looks for a newer release in the update index, prints the result, and returns the location of its bundle.
