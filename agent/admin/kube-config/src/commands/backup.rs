@@ -30,6 +30,7 @@ use volume_copy::SourceTree;
 
 use self::restore::RESTORE_LOSS;
 use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
+use crate::commands::cluster::access::with_kubeconfig_warning;
 use crate::commands::install;
 use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{check_archive_output, write_new_file};
@@ -312,7 +313,7 @@ pub(crate) async fn run_restore(
         replaced_node: args.replace.clone(),
         force: args.force,
     };
-    match post_to_agent(socket, &request).await {
+    match with_kubeconfig_warning(socket, post_to_agent(socket, &request)).await {
         Ok(result) => println!("{result}"),
         Err(error) => {
             if has_no_cluster_after(&error, socket).await {

@@ -12,6 +12,7 @@ use clap::{ArgGroup, Args};
 
 use super::target::read_recovery_key;
 use crate::agent_request::{fetch_from_agent, post_to_agent, request_agent_info};
+use crate::commands::cluster::access::with_kubeconfig_warning;
 use crate::commands::install;
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
@@ -102,7 +103,8 @@ pub(super) async fn run(
         let undo = if query.restore.skips_undo_backup { " You cannot undo this." } else { "" };
         confirm_destruction(confirmation, &format!("This {restart}makes the changes of the plan.{undo}"))?;
         // Another backup may have been made while the user read the plan.
-        post_to_agent(socket, &NamespaceRestoreRequest { at: Some(plan.backup_id), ..query.restore }).await?;
+        let request = NamespaceRestoreRequest { at: Some(plan.backup_id), ..query.restore };
+        with_kubeconfig_warning(socket, post_to_agent(socket, &request)).await?;
     }
     let skipped = Vec::from_iter(
         plan.steps.iter().filter(|step| step.action == "skip").map(|step| step.object.as_str()),
@@ -123,7 +125,8 @@ async fn restore_cluster(
 ) -> Result<()> {
     install::require_memory_controller()?;
     confirm_cluster_restore(socket, confirmation).await?;
-    Ok(post_to_agent(socket, &AutoRestoreRequest { key, at: args.at.clone(), address: args.address }).await?)
+    let request = AutoRestoreRequest { key, at: args.at.clone(), address: args.address };
+    Ok(with_kubeconfig_warning(socket, post_to_agent(socket, &request)).await?)
 }
 
 /// The agent restores only a cluster that no longer runs, so a script needs no `--yes`. A member of a cluster only adds

@@ -13,7 +13,7 @@ use qrcode::render::unicode::Dense1x2;
 use serde_json::json;
 use user_access::{KubeconfigRole, NamedKubeconfig, find_namespace_privileges, list_kubeconfigs};
 
-use crate::agent_request::{connect_as_administrator, post_to_agent};
+use crate::agent_request::{OPTIONAL_REQUEST_TIMEOUT, connect_as_administrator, post_to_agent};
 use crate::output::confirmation::{Confirmation, confirm_destruction};
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
@@ -152,6 +152,48 @@ fn format_list(kubeconfigs: &[NamedKubeconfig], now: Timestamp) -> Vec<String> {
     lines
 }
 
+/// Runs a restore, and names the kubeconfigs that it has made valid. A backup lacks the revocations that followed it.
+pub(crate) async fn with_kubeconfig_warning<T, E>(
+    socket: &Path,
+    restore: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let earlier = try_list_kubeconfigs(socket).await.unwrap_or_default();
+    let result = restore.await;
+    // A restore that fails can have brought back bindings too.
+    match try_list_kubeconfigs(socket).await {
+        Some(present) => {
+            describe_restored_kubeconfigs(&earlier, &present, Timestamp::now())
+                .iter()
+                .for_each(|warning| eprintln!("warning: {warning}"));
+        }
+        None if result.is_ok() => eprintln!(
+            "warning: revoked kubeconfigs may be valid again: check `kube-config kubeconfig --list`"
+        ),
+        None => {}
+    }
+    result
+}
+
+async fn try_list_kubeconfigs(socket: &Path) -> Option<Vec<NamedKubeconfig>> {
+    let list = async { list_kubeconfigs(&connect_as_administrator(socket).await.ok()?).await.ok() };
+    tokio::time::timeout(OPTIONAL_REQUEST_TIMEOUT, list).await.ok()?
+}
+
+fn describe_restored_kubeconfigs(
+    earlier: &[NamedKubeconfig],
+    present: &[NamedKubeconfig],
+    now: Timestamp,
+) -> Vec<String> {
+    let restored =
+        present.iter().filter(|kubeconfig| now < kubeconfig.expires && !earlier.contains(kubeconfig));
+    Vec::from_iter(restored.map(|NamedKubeconfig { name, .. }| {
+        format!(
+            "the backup's kubeconfig {name} is valid. If you revoked or replaced it after the backup, run \
+             `kube-config kubeconfig --revoke {name}`"
+        )
+    }))
+}
+
 pub async fn sign_in(socket: &Path, json: bool) -> Result<()> {
     let link = post_to_agent(socket, &SignInRequest).await?;
     if json {
@@ -167,6 +209,16 @@ pub async fn sign_in(socket: &Path, json: bool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restore_names_the_kubeconfigs_that_it_has_made_valid() {
+        let time = |year: u32| format!("{year}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
+        let present = [("kept", 2028), ("expired", 2026), ("anna", 2028)].map(|(name, year)| {
+            NamedKubeconfig::new(Some(name), KubeconfigRole::Administrator, &[], time(year)).unwrap()
+        });
+        let warnings = describe_restored_kubeconfigs(&present[..1], &present, time(2027));
+        assert!(warnings.len() == 1 && warnings[0].ends_with("--revoke anna`"), "{warnings:?}");
+    }
 
     #[test]
     fn list_warns_of_kubeconfigs_that_expire() {
