@@ -151,6 +151,10 @@ impl ImageBuild<'_> {
             initramfs::build_initramfs(&packages.root, selection, &init, build_inputs.epoch, level)?;
         let mut slot = boot_files::build_slot_files(board, recipes, packages, archive, Slot::A)?;
         boot_files::add_slot_overlays(&mut slot, board, recipes, build_inputs, &packages.kernel, overlays)?;
+        let lines = boot_files::config_txt_lines(board, recipes, overlays);
+        if let Some(warning) = boot_files::describe_lines_outside_updates(&lines) {
+            self.progress.suspend(|| eprintln!("warning: {warning}"));
+        }
         boot_files::build_boot_partition(board, recipes, build_inputs, &packages.firmware, &slot, overlays)
     }
 

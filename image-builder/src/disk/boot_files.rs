@@ -192,8 +192,20 @@ fn build_kernel_cmdline(board: &LoadedBoard, recipes: &[&LoadedRecipe], slot: Sl
     consoles.chain(words).collect::<Vec<_>>().join(" ") + "\n"
 }
 
+/// Returns a warning if some lines of `config.txt` do not fit into the block that updates replace.
+pub fn describe_lines_outside_updates(lines: &[String]) -> Option<String> {
+    let (_, other_lines) = SlotSettings::take_fitting(lines)?;
+    (!other_lines.is_empty()).then(|| {
+        format!(
+            "only newly written cards get these `config_txt` lines, because an update has no room for them: {}. On updated \
+             cards, add them to the end of config.txt",
+            other_lines.join(", ")
+        )
+    })
+}
+
 /// Returns the lines of `config.txt`, except for `os_prefix=`.
-fn config_txt_lines(
+pub fn config_txt_lines(
     board: &LoadedBoard,
     recipes: &[&LoadedRecipe],
     overlays: &[CompiledOverlay<'_>],
@@ -206,4 +218,19 @@ fn config_txt_lines(
     let settings = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));
     lines.extend(settings.map(|line| line.get_ref().clone()));
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_that_updates_omit_are_named() {
+        let mut lines = vec!["kernel=kernel".to_owned(), "gpu_mem=32".to_owned()];
+        assert_eq!(describe_lines_outside_updates(&lines), None);
+        lines.push("[pi4]".to_owned());
+        lines.extend((0..50).map(|pin| format!("gpio={pin}=op,dh")));
+        let warning = describe_lines_outside_updates(&lines).unwrap();
+        assert!(warning.contains("them: [pi4], gpio=0=op,dh, "), "{warning}");
+    }
 }
