@@ -89,7 +89,7 @@ fn find_affected_name<'a>(kv: &dyn Kv, event: &'a KvEvent) -> Option<&'a str> {
 async fn clean_up_regularly(client: &ApiClient) {
     loop {
         sleep(CLEANUP_INTERVAL).await;
-        if let Err(error) = Box::pin(delete_unneeded_secrets(client)).await {
+        if let Err(error) = Box::pin(delete_unneeded_secrets(client, &[])).await {
             tracing::warn!(error = format!("{error:#}"), "cannot delete secrets of erased volumes");
         }
     }

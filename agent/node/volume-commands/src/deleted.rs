@@ -222,13 +222,15 @@ impl VolumeCommand<'_> {
 
     pub(crate) async fn erase_volume(&self, name: &str) -> Result<()> {
         let found = self.survey_deleted_data(name).await?;
+        let mut erased_volumes = Vec::new();
         for data in found.select_for_erasure(name)? {
             let result = self.send_to_node(Method::DELETE, data, "").await;
             result
                 .with_context(|| format!("cannot erase {} on {}", data.stored.path.display(), data.node))?;
             self.progress.report(format!("Erased {name}: {}", describe_data(data)));
+            erased_volumes.push(data.stored.original_volume().to_owned());
         }
         found.describe_silent_nodes().inspect(|text| self.progress.report(format!("warning: {text}")));
-        delete_unneeded_secrets(&self.client).await
+        delete_unneeded_secrets(&self.client, &erased_volumes).await
     }
 }

@@ -17,11 +17,11 @@ use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, Patch};
 use resources::rules::storage::{bound_volume_name, pod_claim_names};
 use serde_json::json;
-use volume_rules::{NodeData, VolumeTransfer};
+use volume_rules::{NodeData, VolumeSurvey, VolumeTransfer};
 
 use self::record::{
-    SecretRecord, SecretSet, find_record, find_record_of_data, is_needed_by_data, is_needed_by_volume,
-    list_secret_names, to_manifest,
+    MISSING_DAYS_ANNOTATION, SecretRecord, SecretSet, find_record, find_record_of_data, is_needed_by_volume,
+    list_secret_names, to_manifest, update_missing_days,
 };
 use crate::inventory::{ClaimedVolume, SurveyQuery, list_volumes, survey_nodes};
 use crate::{POLL_INTERVAL, VolumeCommand};
@@ -175,21 +175,31 @@ async fn return_secrets(
     Ok(write_record(client, &record).await?)
 }
 
-/// Deletes the records whose data no node has. The nodes are asked only if a record belongs to no present volume.
-pub async fn delete_unneeded_secrets(client: &ApiClient) -> Result<()> {
+/// Deletes the records whose data no node has had for seven days. The records of `erased_volumes` do not wait that long.
+/// The nodes are asked only if a record belongs to no present volume.
+pub async fn delete_unneeded_secrets(client: &ApiClient, erased_volumes: &[String]) -> Result<()> {
     // In this order, a volume that is deleted or recovered meanwhile still counts.
     let (records, volumes) = (list_records(client).await?, list_volumes(client).await?);
-    let is_current = |record: &&SecretRecord| {
+    let is_current = |record: &SecretRecord| {
         volumes.iter().any(|owner| is_needed_by_volume(record, &records, &owner.volume))
     };
-    let former: Vec<&SecretRecord> = records.iter().filter(|record| !is_current(record)).collect();
-    if former.is_empty() {
-        return Ok(());
-    }
-    let survey = survey_nodes(client, SurveyQuery::Inventory).await?;
-    for record in former {
-        if !is_needed_by_data(record, &records, &survey) {
-            delete_record(client, record).await.context("cannot delete the kept Secrets")?;
+    let survey = match records.iter().all(is_current) {
+        true => VolumeSurvey::default(),
+        false => survey_nodes(client, SurveyQuery::Inventory).await?,
+    };
+    for record in &records {
+        let missing_days = match is_current(record) {
+            true => Some(BTreeSet::new()),
+            false => update_missing_days(record, &records, &survey, erased_volumes, sys::unix_now()),
+        };
+        match missing_days {
+            None => delete_record(client, record).await.context("cannot delete the kept Secrets")?,
+            Some(days) if days != record.missing_days => {
+                let patch =
+                    json!({"metadata": {"annotations": {MISSING_DAYS_ANNOTATION: json!(days).to_string()}}});
+                ignore_status(record_api(client).patch(&record.name(), &Patch::Merge(patch)).await, 404)?;
+            }
+            Some(_) => {}
         }
     }
     Ok(())

@@ -19,6 +19,12 @@ const IGNORED_TYPES: [&str; 4] = [
     "kubernetes.io/dockercfg",
 ];
 
+/// Holds `SecretRecord::missing_days` as a JSON array.
+pub(super) const MISSING_DAYS_ANNOTATION: &str = "bramble.io/data-missing-days";
+/// A disk can be unmounted for a while. The first day is incomplete, so a record stays for at least seven days.
+const MAX_MISSING_DAYS: usize = 8;
+const SECONDS_PER_DAY: i64 = 24 * 3600;
+
 /// By name.
 pub(super) type SecretSet = BTreeMap<String, Secret>;
 
@@ -33,6 +39,8 @@ pub(super) struct SecretRecord {
     pub returning: SecretSet,
     /// The values that the returned values have overwritten, or else the first values of a Secret that has changed.
     pub replaced: SecretSet,
+    /// The days since 1970 on which no node had the data. With a single time, a jump of the clock would delete the record.
+    pub missing_days: BTreeSet<i64>,
 }
 
 pub(super) fn list_secret_names(pod: &Pod) -> BTreeSet<&String> {
@@ -78,7 +86,16 @@ impl SecretRecord {
             Some(list.items.into_iter().map(|secret| (secret.name_any(), secret)).collect::<SecretSet>())
         });
         let (volume, first_epoch) = (volume.to_owned(), epoch.parse().ok()?);
-        Some(Self { volume, first_epoch, kept: kept?, returning: returning?, replaced: replaced? })
+        let days = object.annotations().get(MISSING_DAYS_ANNOTATION);
+        let missing_days = days.and_then(|days| serde_json::from_str(days).ok()).unwrap_or_default();
+        Some(Self {
+            volume,
+            first_epoch,
+            kept: kept?,
+            returning: returning?,
+            replaced: replaced?,
+            missing_days,
+        })
     }
 
     /// Each entry is a list that `kubectl apply` accepts.
@@ -151,13 +168,23 @@ pub(super) fn is_needed_by_volume(
             || current.is_none_or(|current| current.first_epoch <= record.first_epoch))
 }
 
-pub(super) fn is_needed_by_data(
+/// Returns the new `missing_days` of a record that belongs to no present volume, or `None` if the record is to be deleted.
+pub(super) fn update_missing_days(
     record: &SecretRecord,
     records: &[SecretRecord],
     survey: &VolumeSurvey,
-) -> bool {
-    !survey.silent_nodes.is_empty()
-        || survey.data.iter().any(|data| find_record_of_data(records, &data.stored) == Some(record))
+    erased_volumes: &[String],
+    unix_time: i64,
+) -> Option<BTreeSet<i64>> {
+    if survey.data.iter().any(|data| find_record_of_data(records, &data.stored) == Some(record)) {
+        return Some(BTreeSet::new());
+    }
+    let mut days = record.missing_days.clone();
+    if !survey.silent_nodes.is_empty() {
+        return Some(days);
+    }
+    days.insert(unix_time / SECONDS_PER_DAY);
+    (days.len() <= MAX_MISSING_DAYS && !erased_volumes.contains(&record.volume)).then_some(days)
 }
 
 #[cfg(test)]
@@ -231,10 +258,31 @@ mod tests {
                 .map(|path| json!([{"volume": "pvc-1", "path": path, "kind": "Replaced", "details": {}}]));
             let mut survey = VolumeSurvey::default();
             survey.add_answer("a", answer.map(|answer| from_value(answer).unwrap()));
-            assert_eq!(
-                records.each_ref().map(|record| is_needed_by_data(record, &records, &survey)),
-                expected
-            );
+            let survives_erasure =
+                |record| update_missing_days(record, &records, &survey, &["pvc-1".to_owned()], 0).is_some();
+            assert_eq!(records.each_ref().map(survives_erasure), expected);
         }
+    }
+
+    #[test]
+    fn record_outlives_missing_data_for_seven_days() {
+        let (mut found, mut silent) = (VolumeSurvey::default(), VolumeSurvey::default());
+        let data = json!([{"volume": "pvc-1", "path": "pvc-1.1.deleted", "kind": "Replaced", "details": {}}]);
+        found.add_answer("a", Some(from_value(data).unwrap()));
+        silent.add_answer("a", None);
+        let update = |record: &SecretRecord, survey: &VolumeSurvey, day: i64| {
+            let records = [record.clone()];
+            update_missing_days(record, &records, survey, &["pvc-2".to_owned()], day * SECONDS_PER_DAY)
+        };
+        let (mut record, missing) = (record(0), VolumeSurvey::default());
+        // The clock jumps after the first day.
+        for day in [0, 0, 101, 102, 103, 104, 105, 106, 107, 107] {
+            let (mut object, days) = (record.to_object(), update(&record, &missing, day).unwrap());
+            object.annotations_mut().insert(MISSING_DAYS_ANNOTATION.to_owned(), json!(days).to_string());
+            record = SecretRecord::parse(&object).unwrap();
+        }
+        assert_eq!(update(&record, &missing, 108), None);
+        assert_eq!(update(&record, &silent, 108).as_ref(), Some(&record.missing_days));
+        assert_eq!(update(&record, &found, 108), Some(BTreeSet::new()));
     }
 }
