@@ -42,6 +42,7 @@ pub struct VolumeDirectories {
     /// The name of `provisioned_dir` in the API, which is the same for all nodes. Earlier versions stored the volumes
     /// there even if the node had another data directory.
     nominal_dir: PathBuf,
+    fstab_file: PathBuf,
     /// The directories of ended pods whose links to volumes could not be deleted, because the disk has failed.
     ended_pods: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
@@ -53,6 +54,7 @@ impl VolumeDirectories {
             membership: String::new(),
             provisioned_dir: state_dir.join("volumes"),
             nominal_dir: LOCAL_VOLUMES_DIR.into(),
+            fstab_file: "/etc/fstab".into(),
             ended_pods: Arc::default(),
         }
     }
@@ -112,6 +114,7 @@ impl VolumeDirectories {
     pub fn prepare_directory(&self, path: &Path, prior_use: VolumePriorUse) -> Result<(), LocalVolumeError> {
         match self.check_directory(path) {
             Err(LocalVolumeError::DirectoryMissing(_)) if self.is_new_volume(path, prior_use)? => {
+                self.check_fstab_mounts(path)?;
                 create_volume_directory(path).map_err(file_error(path))
             }
             result => result,
@@ -130,6 +133,28 @@ impl VolumeDirectories {
             return Err(LocalVolumeError::DiskNotMounted { path, mount_point, record });
         }
         if exists { Ok(()) } else { Err(LocalVolumeError::DirectoryMissing(path.to_owned())) }
+    }
+
+    /// Fails if fstab has a disk for a path, and that disk is not mounted. A new volume or copy has no record of its disk,
+    /// and would be written to the card, where a later mount hides it.
+    pub(crate) fn check_fstab_mounts(&self, path: &Path) -> Result<(), LocalVolumeError> {
+        let fstab = ignore_missing(fs::read(&self.fstab_file)).map_err(file_error(&self.fstab_file))?;
+        let fstab = String::from_utf8_lossy(fstab.as_deref().unwrap_or_default());
+        let real_path = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+        let lines = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+        for mount_point in
+            lines.filter_map(|line| line.split_whitespace().nth(1)).map(sys::unescape_mount_path)
+        {
+            // Other mount points are not accessed, because a share can hang.
+            let has_path = path.starts_with(&mount_point) || real_path.starts_with(&mount_point);
+            if has_path && !self.state_dir.starts_with(&mount_point) {
+                let mount_point = mount_point.canonicalize().unwrap_or(mount_point);
+                if !is_mount_point(&mount_point).map_err(file_error(&mount_point))? {
+                    return Err(LocalVolumeError::FstabDiskNotMounted(mount_point));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn is_new_volume(&self, path: &Path, prior_use: VolumePriorUse) -> Result<bool, LocalVolumeError> {
@@ -308,6 +333,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let volumes = VolumeDirectories {
             nominal_dir: state.path().join("nominal"),
+            fstab_file: state.path().join("fstab"),
             ..VolumeDirectories::new(state.path())
         };
         (state, volumes)
@@ -415,6 +441,29 @@ mod tests {
         volumes.prepare_directory(&disk, VolumePriorUse::Used).unwrap();
         assert_eq!(volumes.find_separate_disk(&disk).unwrap(), None);
         assert_eq!(volumes.find_separate_disk(Path::new("/proc/1")).unwrap(), Some("/proc".into()));
+    }
+
+    #[test]
+    fn volume_is_not_created_below_an_unmounted_disk_of_fstab() {
+        let (state, volumes) = local_volumes();
+        let root = state.path().display();
+        let fstab = format!(
+            "#UUID=1 {root}/old ext4\n\nUUID=2\t{root}/my\\040ssd/ ext4 nofail\nUUID=3 {root}/absent ext4\n\
+             UUID=4 {root} ext4\n/swap none swap\nproc /proc proc\n"
+        );
+        fs::write(&volumes.fstab_file, fstab).unwrap();
+        fs::create_dir(state.path().join("my ssd")).unwrap();
+        std::os::unix::fs::symlink("my ssd", state.path().join("link")).unwrap();
+        for (parent, is_allowed) in
+            [("my ssd", false), ("link/volumes", false), ("absent", false), ("old", true), ("my ssd2", true)]
+        {
+            let path =
+                volumes.resolve_path(&state.path().join(parent).join("pvc-1_d_db"), Some("pvc-1")).unwrap();
+            let result = volumes.prepare_directory(&path, VolumePriorUse::New);
+            assert_eq!(path.exists(), is_allowed, "{parent}: {result:?}");
+            assert_eq!(matches!(result, Err(LocalVolumeError::FstabDiskNotMounted(_))), !is_allowed);
+        }
+        volumes.check_fstab_mounts(Path::new("/proc/pvc-1_d_db")).unwrap();
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub enum LocalVolumeError {
         RemedyCommand::new("rm").arg(record.display())
     )]
     DiskNotMounted { path: PathBuf, mount_point: PathBuf, record: PathBuf },
+    #[error("the disk at {0} is not mounted: mount the disk, or remove its line from /etc/fstab on the node")]
+    FstabDiskNotMounted(PathBuf),
     #[error("a pod on this node still uses the volume {0}")]
     InUse(PathBuf),
     #[error(

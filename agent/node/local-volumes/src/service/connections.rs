@@ -333,6 +333,7 @@ impl VolumeCopyService {
     ) -> Result<PathBuf, LocalVolumeError> {
         let parent = path.parent().unwrap_or(path);
         // The copy of a large disk must not fill the card.
+        self.volumes.directories.check_fstab_mounts(path)?;
         if !self.volumes.directories.is_in_default_location(path) && !parent.is_dir() {
             return Err(LocalVolumeError::ParentMissing(parent.to_owned()));
         }
