@@ -158,7 +158,8 @@ impl NodeSelfTest {
         let spec =
             PodSandboxSpec { pod_uid, hostname, host_network: false, host_ipc: false, host_users: true };
         let netns = self.runtime.create_sandbox(spec).await?.net.context("the sandbox has no network")?;
-        let result = network.attach_pod(TEST_NAME, &netns).await.context("cannot connect to the pod network");
+        let result =
+            network.attach_pod(TEST_NAME, &netns, false).await.context("cannot connect to the pod network");
         // The next test reuses what is left after an error, and the next agent removes it.
         let _ = network.detach_pod(TEST_NAME).await;
         let _ = self.runtime.remove_sandbox(TEST_NAME).await;

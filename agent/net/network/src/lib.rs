@@ -467,12 +467,17 @@ impl NodeNetwork {
 
     /// Gives the network namespace at `netns` an `eth0` with an address of this node's pod CIDR, a default
     /// route and a loopback interface. Returns the address. Another call for the same pod returns the same
-    /// address and repairs what is missing.
-    pub async fn attach_pod(&self, pod_id: &str, netns: &Path) -> Result<Ipv4Addr, NetworkError> {
+    /// address and repairs what is missing. A static pod gets an address from the end of the CIDR.
+    pub async fn attach_pod(
+        &self,
+        pod_id: &str,
+        netns: &Path,
+        is_static: bool,
+    ) -> Result<Ipv4Addr, NetworkError> {
         pods::pod_links::validate_pod_id(pod_id)?;
         let namespace = NetworkNamespace::open(netns)?;
         self.pod_namespaces.lock().insert(pod_id.to_owned(), netns.to_owned());
-        self.attach_namespace(pod_id, namespace).await
+        self.attach_namespace(pod_id, namespace, is_static).await
     }
 
     /// Drops the packets that the attached pod with this address sends from any other address.
@@ -484,9 +489,10 @@ impl NodeNetwork {
         &self,
         pod_id: &str,
         namespace: NetworkNamespace,
+        is_static: bool,
     ) -> Result<Ipv4Addr, NetworkError> {
         let _attach_lock = self.lock_attachments().await?;
-        let (address, is_new) = self.ipam.lock().lease_address(pod_id)?;
+        let (address, is_new) = self.ipam.lock().lease_address(pod_id, is_static)?;
         let result = pods::pod_links::attach_pod(self, pod_id, address, namespace).await;
         if result.is_err() && is_new {
             self.ipam.lock().release_address(pod_id);

@@ -65,7 +65,7 @@ impl NodePodNetwork {
         let (network, ipv4_address) = loop {
             let network = self.wait_until_up().await?;
             network.reserve_previous_addresses(self.previous_addresses.lock().clone());
-            match network.attach_pod(pod_uid, netns).await {
+            match network.attach_pod(pod_uid, netns, is_static).await {
                 Err(NetworkError::Replaced) => {}
                 result => break (network, result?),
             }

@@ -60,7 +60,7 @@ impl ProbePod {
         let mtu = network.bridge.pod_mtu();
         // The task also frees the address if the caller stops waiting.
         tokio::spawn(async move {
-            let _ = result_sender.send(pod_network.attach_namespace(&pod_id, pod_namespace).await);
+            let _ = result_sender.send(pod_network.attach_namespace(&pod_id, pod_namespace, false).await);
             tokio::select! {
                 () = answer_probes(&socket) => {}
                 _ = stopped => {}

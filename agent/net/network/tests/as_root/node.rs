@@ -250,7 +250,7 @@ fn failed_attach_frees_the_address() {
     let network = node.start_network(&config);
     let attach = |path: &'static str, id: &'static str| {
         let network = network.clone();
-        node.block_on(async move { network.attach_pod(id, Path::new(path)).await })
+        node.block_on(async move { network.attach_pod(id, Path::new(path), false).await })
     };
     assert!(matches!(attach("/nowhere", "pod"), Err(NetworkError::File { .. })));
     assert!(matches!(
@@ -328,7 +328,7 @@ fn retired_network_attaches_no_pods() {
     let (retired_network, path) = (network.clone(), pod.path());
     node.block_on(async move {
         retired_network.retire().await;
-        let result = retired_network.attach_pod("a", &path).await;
+        let result = retired_network.attach_pod("a", &path, false).await;
         assert!(matches!(result, Err(NetworkError::Replaced)));
         assert!(matches!(retired_network.detach_pod("a").await, Err(NetworkError::Replaced)));
     });

@@ -155,7 +155,7 @@ impl SimulatedNode {
         pod: &TestNamespace,
     ) -> Ipv4Addr {
         let (network, path) = (network.clone(), pod.path());
-        self.block_on(async move { network.attach_pod(pod_id, &path).await }).unwrap()
+        self.block_on(async move { network.attach_pod(pod_id, &path, false).await }).unwrap()
     }
 
     pub fn detach_pod(&self, network: &Arc<NodeNetwork>, pod_id: &'static str) {
