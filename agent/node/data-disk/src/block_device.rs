@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use serde::Deserialize;
 
-use crate::directory::{DiskMarker, INCOMPLETE_MARKER_FILE, OUTDATED_MARKER_FILE};
+use crate::directory::{DiskMarker, INCOMPLETE_MARKER_FILE, MOVING_FLAG_FILE, OUTDATED_MARKER_FILE};
 use crate::error::{DataDiskError, Result, file_error};
 use crate::mount::{mount_disk, read_device_number, unmount_if_mounted};
 use crate::plan::DiskContent;
@@ -180,6 +180,10 @@ fn read_data_disk(root: &Path, uuid: &str) -> DiskContent {
     let unreadable = || DiskContent::Protected("a data disk of Bramble that cannot be read".to_owned());
     let Ok(mut entries) = fs::read_dir(root) else { return unreadable() };
     match DiskMarker::read(root) {
+        Ok(Some(_)) if root.join(MOVING_FLAG_FILE).exists() => DiskContent::Protected(format!(
+            "a node's data from an interrupted move, which may be outdated. To use that data anyway, delete the file \
+             {MOVING_FLAG_FILE} on the disk"
+        )),
         Ok(Some(marker)) if marker.uuid == uuid => {
             DiskContent::NodeData { node: read_member_name(root).unwrap_or(marker.node), uuid: marker.uuid }
         }
@@ -280,6 +284,9 @@ mod tests {
         assert_eq!(read(&[]), DiskContent::Nothing);
         assert_eq!(read(&[("data-disk.tmp", "")]), DiskContent::Nothing);
         assert_eq!(read(&[("data-disk.incomplete", ""), ("node.json", "")]), DiskContent::Nothing);
+        let marker = ("data-disk.json", r#"{"uuid": "1", "node": "a"}"#);
+        assert!(matches!(read(&[marker]), DiskContent::NodeData { .. }));
+        assert!(matches!(read(&[marker, ("data-disk.moving", "")]), DiskContent::Protected(_)));
         for file in [
             ("node.json", ""),
             ("lost+found/#12", "rows"),

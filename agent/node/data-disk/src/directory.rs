@@ -17,6 +17,9 @@ pub(crate) const MARKER_FILE: &str = "data-disk.json";
 pub(crate) const INCOMPLETE_MARKER_FILE: &str = "data-disk.incomplete";
 /// The name of the marker on a disk after the data was moved back.
 pub(crate) const OUTDATED_MARKER_FILE: &str = "data-disk.outdated";
+/// Is on a disk while a move exchanges the directories. The disk alone does not tell whether the node has continued on
+/// its card, so another card must not adopt the disk.
+pub(crate) const MOVING_FLAG_FILE: &str = "data-disk.moving";
 /// Regular files in the placeholder with the names of directories. Versions that do not know data disks fail on
 /// them instead of starting with empty data.
 pub(crate) const BLOCKING_FILES: [&str; 4] = ["containers", "images", "layers", "volumes"];
@@ -184,6 +187,16 @@ impl DataDirectory {
         rustix::fs::renameat_with(CWD, &self.path, CWD, self.spare_path(), RenameFlags::EXCHANGE)
             .map_err(file_error("replace", &self.path))?;
         sync_file_system(self.parent())
+    }
+
+    /// The disk has to be mounted on the data directory.
+    pub(crate) fn remove_moving_flag(&self) -> Result<()> {
+        let path = self.path.join(MOVING_FLAG_FILE);
+        if !path.exists() {
+            return Ok(());
+        }
+        remove_file_if_exists(&path)?;
+        sync_file_system(&self.path)
     }
 
     pub(crate) fn remove_spare(&self) -> Result<()> {

@@ -28,7 +28,8 @@ pub fn mount_data_disk(directory: &DataDirectory) -> Result<()> {
         release_disk(directory)?;
         check_and_mount(&find_disk(&uuid)?, &uuid, directory.path())?;
     }
-    // A failure only wastes space, and the next start tries again.
+    // A failure only prevents an adoption or wastes space, and the next start tries again.
+    let _ = directory.remove_moving_flag();
     let _ = directory.remove_spare();
     Ok(())
 }

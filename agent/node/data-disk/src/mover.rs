@@ -12,7 +12,7 @@ use crate::block_device::{BlockDevice, list_data_disks};
 use crate::containers::find_container_processes;
 use crate::directory::{
     DataDirectory, DataLocation, DiskMarker, DiskState, INCOMPLETE_MARKER_FILE, MARKER_FILE,
-    OUTDATED_MARKER_FILE, read_mount_table, remove_file_if_exists, sync_file_system,
+    MOVING_FLAG_FILE, OUTDATED_MARKER_FILE, read_mount_table, remove_file_if_exists, sync_file_system,
 };
 use crate::error::{DataDiskError, Result, file_error};
 use crate::locks::DataLocks;
@@ -231,6 +231,14 @@ impl DataMove {
             }
             MoveStep::MarkComplete => rename_marker(aside, INCOMPLETE_MARKER_FILE, MARKER_FILE),
             MoveStep::MarkOutdated => rename_marker(aside, MARKER_FILE, OUTDATED_MARKER_FILE),
+            MoveStep::CreateMovingFlag => {
+                let root = if self.kind == MoveKind::Undo { directory.path() } else { aside.as_path() };
+                // The file is empty, so that it fits on a full disk.
+                let path = root.join(MOVING_FLAG_FILE);
+                File::create(&path).map_err(file_error("create", &path))?;
+                sync_file_system(root)
+            }
+            MoveStep::RemoveMovingFlag => directory.remove_moving_flag(),
             MoveStep::CreatePlaceholder => directory.create_placeholder(&marker),
             MoveStep::RemovePlaceholder => directory.remove_placeholder(),
             MoveStep::RemoveDropIn => remove_file_if_exists(drop_in_file),

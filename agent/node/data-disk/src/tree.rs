@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, SeekFrom};
 use rustix::io::Errno;
 
-use crate::directory::{MARKER_FILE, sync_file_system};
+use crate::directory::{MARKER_FILE, MOVING_FLAG_FILE, sync_file_system};
 use crate::error::{DataDiskError, Result, file_error};
 use crate::program::CP;
 
 /// Entries at the top of a data disk that belong to the disk and not to the node.
-const DISK_ENTRIES: [&str; 2] = ["lost+found", MARKER_FILE];
+const DISK_ENTRIES: [&str; 3] = ["lost+found", MARKER_FILE, MOVING_FLAG_FILE];
 const COMPARE_BUFFER_BYTES: usize = 1 << 18;
 /// The kernel's limit for the value of an extended attribute, and for the list of names.
 const MAX_XATTR_BYTES: usize = 1 << 16;

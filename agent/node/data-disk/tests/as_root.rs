@@ -165,6 +165,13 @@ fn power_cut_after_any_step_loses_nothing() {
             drop(data_move);
             mount_data_disk(&machine.directory()).unwrap();
             assert_eq!(machine.describe_data(), data, "{kind:?} after {step_count} steps");
+            assert!(!machine.path("card/data/data-disk.moving").exists());
+            if !machine.is_on_disk() {
+                let target =
+                    machine.prepare_move("node1", ErasePermission::Everything).unwrap().target.take();
+                let is_adoptable = matches!(target, Some((_, DiskContent::NodeData { .. })));
+                assert!(!is_adoptable, "{kind:?} after {step_count} steps");
+            }
             if machine.is_on_disk() == (kind == MoveKind::Undo) {
                 execute(prepare(&machine), usize::MAX);
                 assert_eq!(machine.describe_data(), data, "{kind:?} repeated after {step_count} steps");

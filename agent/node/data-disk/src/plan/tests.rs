@@ -24,6 +24,7 @@ struct Model {
     spare: Content,
     disk: Content,
     marker: Marker,
+    has_moving_flag: bool,
     is_mounted: bool,
     is_running: bool,
     newest_version: u32,
@@ -36,6 +37,7 @@ impl Model {
             spare: Content::Nothing,
             disk: Content::Nothing,
             marker: Marker::None,
+            has_moving_flag: false,
             is_mounted: false,
             is_running: true,
             newest_version: 1,
@@ -46,7 +48,9 @@ impl Model {
     fn execute(&mut self, step: MoveStep, is_complete: bool) {
         let result = |content| if is_complete { content } else { Content::Partial };
         match step {
-            MoveStep::FormatDisk => (self.disk, self.marker) = (Content::Nothing, Marker::None),
+            MoveStep::FormatDisk => {
+                (self.disk, self.marker, self.has_moving_flag) = (Content::Nothing, Marker::None, false)
+            }
             MoveStep::CopyToDisk => self.disk = result(self.directory),
             MoveStep::CopyToSpare => self.spare = result(self.disk),
             MoveStep::CreatePlaceholder => self.spare = result(Content::Placeholder),
@@ -61,6 +65,8 @@ impl Model {
             MoveStep::MarkIncomplete => self.marker = Marker::Incomplete,
             MoveStep::MarkComplete => self.marker = Marker::Complete,
             MoveStep::MarkOutdated => self.marker = Marker::Outdated,
+            MoveStep::CreateMovingFlag => self.has_moving_flag = true,
+            MoveStep::RemoveMovingFlag => self.has_moving_flag = false,
             MoveStep::RemoveDropIn => {}
             MoveStep::Exchange => {
                 assert!(!self.is_mounted, "a mount point cannot be renamed");
@@ -94,7 +100,7 @@ impl Model {
         (self.is_mounted, self.is_running) = (self.directory == Content::Placeholder, true);
         if self.is_mounted {
             assert_eq!(self.marker, Marker::Complete);
-            self.spare = Content::Nothing;
+            (self.spare, self.has_moving_flag) = (Content::Nothing, false);
         }
     }
 
@@ -119,6 +125,11 @@ fn check_moves(model: &Model, remaining_moves: u32) {
     assert_eq!(results.last().unwrap().is_mounted, !model.is_mounted);
     for mut result in results {
         result.write();
+        let is_adoptable = result.marker == Marker::Complete && !result.has_moving_flag;
+        assert_eq!(
+            is_adoptable, result.is_mounted,
+            "only a disk with the newest data is adopted: {result:?}"
+        );
         if remaining_moves > 1 {
             check_moves(&result, remaining_moves - 1);
         }
