@@ -44,7 +44,7 @@ fn automatic_update_waits_until_the_owner_agrees() {
     let cluster = TestCluster::start("old-notice", &arguments);
     publish_release(&cluster.working_dir_on_host(1));
     cluster.run(1, "install -D key.pem /etc/bramble/update-keys/key.pem");
-    cluster.run(1, r#"sed -i "1i update_index = '$PWD/index.json'" /etc/bramble/config.toml"#);
+    cluster.run(1, "setsid python3 -m http.server --bind 127.0.0.1 8000 >/dev/null 2>&1 &");
     cluster.run(1, &format!("rm /etc/os-release && echo 'PRETTY_NAME=\"{OLD_SYSTEM}\"' >/etc/os-release"));
     cluster.run_node_actions(1, "--restart-agent");
     cluster.api::<Node>().wait_for("node1", "is Ready with the system of a card", |node| {
@@ -53,7 +53,9 @@ fn automatic_update_waits_until_the_owner_agrees() {
     let read_window =
         || -> Value { serde_json::from_str(&cluster.run(1, "kube-config upgrade --window --json")).unwrap() };
 
-    cluster.run(1, r#"kube-config upgrade --window "$(LC_ALL=C date -u '+%a %H:%M') UTC""#);
+    let options =
+        r#"--window "$(LC_ALL=C date -u '+%a %H:%M') UTC" --index http://127.0.0.1:8000/index.json"#;
+    cluster.wait_for_success(1, &format!("kube-config upgrade {options}"));
     cluster.wait_for_success(1, "kube-config upgrade --window --json | grep -q heldBack");
     let window = read_window();
     assert_eq!(window["lastResult"]["notices"], json!([NOTICE_VERSION]), "{window}");
