@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use agent_socket::{AgentRequestError, BackupRequest, DiskSpaceRequest, RestoreRequest, describe_age};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
@@ -128,21 +128,29 @@ pub(crate) async fn run_backup(
         let backup = StateBackup::read(&mut &*archive)?;
         (verify(&backup)?, backup.manifest)
     };
-    let ensure_complete = || ensure_all_readable(&unreadable_records).context("the backup was written");
-    let write = |mut output: &mut dyn Write| {
+    let mut inconsistency = None;
+    let mut write = |mut output: &mut dyn Write| {
         output.write_all(&archive)?;
         if let Some(volumes) = &manifest.volumes {
-            append_volumes(&volumes_directory()?, volumes, confirmation, &mut output)?;
+            inconsistency = append_volumes(&volumes_directory()?, volumes, &mut output)?;
         }
         anyhow::Ok(output.flush()?)
     };
     if is_stdout {
         write(&mut io::stdout().lock()).context("cannot write the backup")?;
-        return ensure_complete();
+    } else {
+        // It contains the CA's key and all Secrets, and only root can read it.
+        write_new_file(&args.file, write).with_context(|| format!("cannot write {}", args.file.display()))?;
     }
-    // It contains the CA's key and all Secrets, and only root can read it.
-    write_new_file(&args.file, write).with_context(|| format!("cannot write {}", args.file.display()))?;
-    ensure_complete()?;
+    ensure_all_readable(&unreadable_records).context("the backup was written")?;
+    match inconsistency {
+        Some(risk) if confirmation == Confirmation::Given => eprintln!("warning: {risk}"),
+        Some(risk) => bail!("the backup was written, but {risk}. To accept this risk, add --yes"),
+        None => {}
+    }
+    if is_stdout {
+        return Ok(());
+    }
     if json {
         print_json(&BackupDocument::from(&manifest))?;
     } else {
@@ -170,14 +178,16 @@ fn find_parent_of_volume<'a>(directory: &'a Path, name: &str) -> Option<&'a Path
     [directory, Path::new(LOCAL_VOLUMES_DIR)].into_iter().find(|parent| parent.join(name).exists())
 }
 
+/// Returns a message if pods wrote to the volumes meanwhile. The backup stays valid then, because a shell may already have
+/// overwritten the previous backup.
 fn append_volumes(
     directory: &Path,
     volumes: &IncludedVolumes,
-    confirmation: Confirmation,
     output: &mut dyn Write,
-) -> Result<()> {
+) -> Result<Option<String>> {
     if volumes.names.is_empty() {
-        return Ok(backup::write_volumes(io::empty(), output)?);
+        backup::write_volumes(io::empty(), output)?;
+        return Ok(None);
     }
     let mut command = Command::new("tar");
     command.args(["--create", "--sparse", "--one-file-system"]).args(TAR_OPTIONS);
@@ -189,21 +199,16 @@ fn append_volumes(
     }
     let mut tar = command.stdout(Stdio::piped()).spawn().context("cannot run tar")?;
     let archive = tar.stdout.take().context("tar has no output")?;
-    backup::write_volumes(archive, &mut *output)?;
+    backup::write_volumes(archive, output)?;
     let status = tar.wait()?;
     // tar misses a change between two of its reads, such as of a database and of its journal.
     earlier_hashes.retain(|(name, parent, hash)| hash_file_versions(&parent.join(name)) != *hash);
     let changed_names = Vec::from_iter(earlier_hashes.iter().map(|(name, ..)| *name));
-    let result = match status.code() {
-        Some(0) if changed_names.is_empty() => Ok(()),
-        Some(0 | TAR_FILES_CHANGED) => confirm_changed_volumes(&changed_names, confirmation),
-        _ => Err(anyhow!("tar failed ({status})")),
-    };
-    if result.is_err() {
-        // The standard output already has the archive. A restore refuses a backup with further bytes.
-        output.write_all(b"failed")?;
+    match status.code() {
+        Some(0) if changed_names.is_empty() => Ok(None),
+        Some(0 | TAR_FILES_CHANGED) => Ok(Some(describe_changed_volumes(&changed_names))),
+        _ => bail!("tar failed ({status})"),
     }
-    result
 }
 
 /// The hash differs after any change in the directory. Errors are left to tar, which names the file.
@@ -222,16 +227,12 @@ fn hash_file_versions(directory: &Path) -> u64 {
     hasher.finish()
 }
 
-fn confirm_changed_volumes(names: &[&str], confirmation: Confirmation) -> Result<()> {
+fn describe_changed_volumes(names: &[&str]) -> String {
     let volumes = if names.is_empty() { "their volumes".to_owned() } else { names.join(", ") };
-    let risk = format!(
-        "Pods wrote to {volumes} during the backup, so a database in this backup may be unusable. To avoid this, stop \
-         these pods first, or use `kube-config auto-backup`."
-    );
-    if confirmation == Confirmation::Given {
-        eprintln!("warning: {risk}");
-    }
-    confirm_destruction(confirmation, &risk)
+    format!(
+        "pods wrote to {volumes} meanwhile, so a database in this backup may be unusable. Stop these pods first, or use \
+         `kube-config auto-backup`"
+    )
 }
 
 /// Executes `kube-config restore`.
@@ -470,24 +471,17 @@ mod tests {
     }
 
     #[test]
-    fn backup_of_a_changing_volume_is_valid_only_if_the_owner_agrees() {
+    fn backup_names_a_changing_volume_and_stays_valid() {
         let dir = tempfile::tempdir().unwrap();
         let manifest = manifest_with_volumes(&["pvc-1", "pvc-2"]);
         let volumes = manifest.volumes.as_ref().unwrap();
         volumes.names.iter().for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
-        let back_up = |confirmation| {
-            let journal = File::create(dir.path().join("pvc-2/journal")).unwrap();
-            let mut output = ChangingOutput { backup: Vec::new(), journal };
-            let result = append_volumes(dir.path(), volumes, confirmation, &mut output);
-            assert_eq!(
-                backup::read_volumes(&manifest, &output.backup[..], io::sink()).is_ok(),
-                result.is_ok()
-            );
-            result
-        };
-        let error = back_up(Confirmation::NoTerminal).unwrap_err().to_string();
-        assert!(error.contains("Pods wrote to pvc-2 during"), "{error}");
-        back_up(Confirmation::Given).unwrap();
+        let journal = File::create(dir.path().join("pvc-2/journal")).unwrap();
+        let mut output = ChangingOutput { backup: Vec::new(), journal };
+        let message = append_volumes(dir.path(), volumes, &mut output).unwrap().unwrap();
+        assert!(message.starts_with("pods wrote to pvc-2 meanwhile"), "{message}");
+        backup::read_volumes(&manifest, &output.backup[..], io::sink()).unwrap();
+        assert_eq!(append_volumes(dir.path(), volumes, &mut io::sink()).unwrap(), None);
     }
 
     /// Answers one request for the node's role.
@@ -553,7 +547,7 @@ mod tests {
             let volumes = manifest.volumes.as_ref().unwrap();
             fs::create_dir(old_disk.path().join("pvc-2")).unwrap();
             let mut bytes = Vec::new();
-            append_volumes(old_disk.path(), volumes, Confirmation::NoTerminal, &mut bytes).unwrap();
+            append_volumes(old_disk.path(), volumes, &mut bytes).unwrap();
             assert!(bytes.len() < 1 << 20, "{} bytes", bytes.len());
 
             let directory = new_disk.path().join("volumes");
