@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::networking::v1::IngressClass;
 use resources::rules::ingress_classes::IngressOwner;
-use resources::rules::storage::{DEFAULT_CLASS_ANNOTATION, newest_default_class};
+use resources::rules::storage::{DEFAULT_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION, newest_default_class};
 use resources::values::quantity::ResourceQuantity;
 use serde_json::Value;
 
@@ -14,9 +14,6 @@ use crate::storage::ObjectStorage;
 const DEFAULT_INGRESS_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation by which older Ingresses name their class, instead of `spec.ingressClassName`.
 const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "/metadata/annotations/kubernetes.io~1ingress.class";
-/// The annotation by which older claims and volumes name their class, instead of `spec.storageClassName`.
-const LEGACY_STORAGE_CLASS_ANNOTATION: &str =
-    "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
 
 /// Copies the legacy annotation of a new claim or volume to an absent `spec.storageClassName`, because the controllers
 /// read only that field. Upstream's controllers read the annotation first.
@@ -27,7 +24,7 @@ impl AdmissionPlugin for LegacyStorageClass {
         for plural in ["persistentvolumeclaims", "persistentvolumes"] {
             if let Some(object) = request.created_object("", plural)
                 && !object["spec"]["storageClassName"].is_string()
-                && let Some(class) = object.pointer(LEGACY_STORAGE_CLASS_ANNOTATION).cloned()
+                && let Some(class) = object["metadata"]["annotations"].get(STORAGE_CLASS_ANNOTATION).cloned()
             {
                 map_field_mut(ensure_map(object), "spec").insert("storageClassName".to_owned(), class);
             }

@@ -76,3 +76,48 @@ async fn ingress_controller_can_be_installed_without_warnings() {
         assert_eq!((response.code, response.headers.get(http::header::WARNING)), (201, None));
     }
 }
+
+#[tokio::test]
+async fn claim_gets_the_default_storage_class() {
+    let server = TestApiServer::new().await;
+    let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+    let class =
+        json!({"metadata": {"name": "fast", "annotations": annotations}, "provisioner": "example.com/disk"});
+    server.create_object("/apis/storage.k8s.io/v1/storageclasses", class).await;
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}}}});
+    let created_claim =
+        server.create_object("/api/v1/namespaces/default/persistentvolumeclaims", claim).await;
+    assert_eq!(
+        (&created_claim["spec"]["storageClassName"], &created_claim["status"]["phase"]),
+        (&json!("fast"), &json!("Pending"))
+    );
+    // A claim can only grow if its storage class allows volume expansion.
+    let claim_path = "/api/v1/namespaces/default/persistentvolumeclaims/data";
+    let status_patch = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
+    server.patch(&format!("{claim_path}/status"), "merge", status_patch).await.expect_code(200);
+    let resize_patch = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+    let (_, message) = server.patch(claim_path, "merge", resize_patch.clone()).await.expect_failure(403);
+    assert!(message.ends_with("the storageclass that provisions the pvc must support resize"), "{message}");
+    let class_patch = json!({"allowVolumeExpansion": true});
+    server.patch("/apis/storage.k8s.io/v1/storageclasses/fast", "merge", class_patch).await.expect_code(200);
+    server.patch(claim_path, "merge", resize_patch).await.expect_code(200);
+}
+
+#[tokio::test]
+async fn legacy_annotation_selects_the_storage_class() {
+    let server = TestApiServer::new().await;
+    let metadata = |name: &str, class: &str| json!({"name": name, "annotations": {"volume.beta.kubernetes.io/storage-class": class}});
+    for (name, annotation, field, expected) in
+        [("a", "nfs", None, "nfs"), ("b", "", None, ""), ("c", "nfs", Some("fast"), "fast")]
+    {
+        let claim = json!({"metadata": metadata(name, annotation), "spec": {"storageClassName": field,
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+        let claim = server.create_object("/api/v1/namespaces/default/persistentvolumeclaims", claim).await;
+        assert_eq!(claim["spec"]["storageClassName"], expected, "{name}");
+    }
+    let volume = json!({"metadata": metadata("a", "nfs"), "spec": {"accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "1Gi"}, "nfs": {"server": "nas.test", "path": "/a"}}});
+    let volume = server.create_object("/api/v1/persistentvolumes", volume).await;
+    assert_eq!(volume["spec"]["storageClassName"], "nfs");
+}

@@ -11,6 +11,7 @@ use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
     JsonObject, array_at, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
 };
+use crate::rules::storage::STORAGE_CLASS_ANNOTATION;
 use crate::validation::normalization::restore_quantity_spellings;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
@@ -28,8 +29,6 @@ const RESIZE_STATUSES: [&str; 5] = [
     "NodeResizeInfeasible",
     "NodeResizePending",
 ];
-/// The older form of `storageClassName`.
-pub const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 pub const PERSISTENT_VOLUME_CLAIM: BuiltinKind = BuiltinKind {
     kind: "PersistentVolumeClaim",

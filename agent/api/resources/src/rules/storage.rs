@@ -27,6 +27,8 @@ pub const LOCAL_PATH_PROVISIONER: &str = "rancher.io/local-path";
 pub const LEGACY_PROVISIONER: &str = "bramble.io/local-path";
 /// The directory on each node that holds local volumes, each in a directory with the volume's name.
 pub const LOCAL_VOLUMES_DIR: &str = "/var/lib/bramble/volumes";
+/// The annotation by which older claims and volumes name their class, instead of `spec.storageClassName`.
+pub const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// The annotation of a claim with the node that the scheduler chose for the first pod that uses it.
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
