@@ -272,7 +272,7 @@ impl WatchStream {
                     self.yielded_revision = self.watch.current_store_revision();
                     tokio::task::yield_now().await;
                 }
-                if let Err(status) = Box::pin(self.encode_change(event)).await {
+                if let Err(status) = Box::pin(self.push_store_event(event)).await {
                     self.end_with_error(&status);
                 }
             }
@@ -292,7 +292,7 @@ impl WatchStream {
         }
     }
 
-    async fn encode_change(&mut self, event: Arc<KvEvent>) -> Result<()> {
+    async fn push_store_event(&mut self, event: Arc<KvEvent>) -> Result<()> {
         match self.watch.read_change(event).await? {
             Some(change) => self.push_change(change).await,
             None => Ok(()),
@@ -306,7 +306,9 @@ impl WatchStream {
         if let Some(projection) = &self.projection {
             projection.reduce_record(&mut change.record)?;
         }
-        let encoded_event = if self.format.view.is_table() {
+        // Only this watch sends its existing objects now, so they would needlessly displace shared events.
+        let is_existing_object = change.revision <= self.watch.start_revision;
+        let encoded_event = if is_existing_object || self.format.view.is_table() {
             self.format.encode_change(&self.kind, &change, !self.columns_sent)?
         } else {
             encode_shared_event(&self.format, &self.kind, change)?
