@@ -38,7 +38,7 @@ pub use receiver::{PrebuiltDirectory, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
     CopyStatistics, StartedCopy, VolumeWriters, WatchedCopy, send_copies, send_last_changes,
-    send_watched_copy,
+    send_watched_copy, version_of,
 };
 pub use snapshot::{DirectorySnapshot, convert_to_copy};
 pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier, now_seconds};

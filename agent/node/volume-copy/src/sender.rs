@@ -24,7 +24,8 @@ use self::known_inodes::KnownInodes;
 #[cfg(test)]
 pub(crate) use self::pass::CLOCK_TICK;
 use self::pass::{PassKind, PassResult, TreeSender};
-pub(crate) use self::versions::{SentVersions, version_of};
+pub(crate) use self::versions::SentVersions;
+pub use self::versions::version_of;
 use crate::error::{CopyError, Result};
 use crate::protocol::{CopyChannel, CopyOrigin, SenderRequest};
 

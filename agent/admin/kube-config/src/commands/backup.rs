@@ -9,7 +9,6 @@ mod ssh_hint;
 pub(crate) mod target;
 
 use std::fs::{self, File};
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -26,7 +25,7 @@ use cluster::backup::{self, BackupError, IncludedVolumes, Manifest, StateBackup}
 use jiff::Timestamp;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;
-use volume_copy::SourceTree;
+use volume_copy::{SourceTree, version_of};
 
 use self::restore::RESTORE_LOSS;
 use crate::agent_request::{AgentCommandError, fetch_from_agent, post_to_agent, request_agent_info};
@@ -191,19 +190,24 @@ fn append_volumes(
     }
     let mut command = Command::new("tar");
     command.args(["--create", "--sparse", "--one-file-system"]).args(TAR_OPTIONS);
-    let mut earlier_hashes = Vec::new();
+    let mut earlier_versions = Vec::new();
     for name in &volumes.names {
         let parent = find_parent_of_volume(directory, name).unwrap_or(directory);
         command.arg("--directory").arg(parent).arg(name);
-        earlier_hashes.push((name.as_str(), parent, hash_file_versions(&parent.join(name))));
+        let path = parent.join(name);
+        let version = sum_file_versions(&path);
+        // A write through a memory mapping changes the version only if the page is clean. A sync before the versions are
+        // read would let a pod make the page dirty again unnoticed.
+        let _ = File::open(&path).map(rustix::fs::syncfs);
+        earlier_versions.push((name.as_str(), path, version));
     }
     let mut tar = command.stdout(Stdio::piped()).spawn().context("cannot run tar")?;
     let archive = tar.stdout.take().context("tar has no output")?;
     backup::write_volumes(archive, output)?;
     let status = tar.wait()?;
     // tar misses a change between two of its reads, such as of a database and of its journal.
-    earlier_hashes.retain(|(name, parent, hash)| hash_file_versions(&parent.join(name)) != *hash);
-    let changed_names = Vec::from_iter(earlier_hashes.iter().map(|(name, ..)| *name));
+    earlier_versions.retain(|(_, path, version)| sum_file_versions(path) != *version);
+    let changed_names = Vec::from_iter(earlier_versions.iter().map(|(name, ..)| *name));
     match status.code() {
         Some(0) if changed_names.is_empty() => Ok(None),
         Some(0 | TAR_FILES_CHANGED) => Ok(Some(describe_changed_volumes(&changed_names))),
@@ -211,20 +215,16 @@ fn append_volumes(
     }
 }
 
-/// The hash differs after any change in the directory. Errors are left to tar, which names the file.
-fn hash_file_versions(directory: &Path) -> u64 {
-    // A write through a memory mapping changes the ctime only if the page is clean.
-    let _ = File::open(directory).map(rustix::fs::syncfs);
-    let mut hasher = DefaultHasher::new();
+/// Errors are left to tar, which names the file.
+fn sum_file_versions(directory: &Path) -> u64 {
+    let mut sum = 0_u64;
     let _ = SourceTree::open(directory).and_then(|tree| {
         tree.walk(|entry| {
-            let status = &entry.status;
-            (status.stx_ino, status.stx_size, status.stx_ctime.tv_sec, status.stx_ctime.tv_nsec)
-                .hash(&mut hasher);
+            sum = sum.wrapping_add(version_of(&entry.status));
             Ok(())
         })
     });
-    hasher.finish()
+    sum
 }
 
 fn describe_changed_volumes(names: &[&str]) -> String {

@@ -15,7 +15,8 @@ use crate::error::{Result, file_error};
 use crate::inode_map::InodeMap;
 use crate::protocol::UNSETTLED_VERSION;
 
-pub(crate) fn version_of(status: &Statx) -> u64 {
+/// The version differs after a change of the file, except after a write through a memory mapping to a dirty page.
+pub fn version_of(status: &Statx) -> u64 {
     let (ctime, mtime) = (status.stx_ctime, status.stx_mtime);
     let fields = [
         ctime.tv_sec.cast_unsigned(),
