@@ -1,6 +1,7 @@
 //! The Secrets that belong to the data of a volume, and the decisions about them. Nothing here does I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -23,7 +24,6 @@ const IGNORED_TYPES: [&str; 4] = [
 pub(super) const MISSING_DAYS_ANNOTATION: &str = "bramble.io/data-missing-days";
 /// A disk can be unmounted for a while. The first day is incomplete, so a record stays for at least seven days.
 const MAX_MISSING_DAYS: usize = 8;
-const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// By name.
 pub(super) type SecretSet = BTreeMap<String, Secret>;
@@ -183,7 +183,7 @@ pub(super) fn update_missing_days(
     if !survey.silent_nodes.is_empty() {
         return Some(days);
     }
-    days.insert(unix_time / SECONDS_PER_DAY);
+    days.insert(unix_time / Duration::from_hours(24).as_secs().cast_signed());
     (days.len() <= MAX_MISSING_DAYS && !erased_volumes.contains(&record.volume)).then_some(days)
 }
 
@@ -272,7 +272,7 @@ mod tests {
         silent.add_answer("a", None);
         let update = |record: &SecretRecord, survey: &VolumeSurvey, day: i64| {
             let records = [record.clone()];
-            update_missing_days(record, &records, survey, &["pvc-2".to_owned()], day * SECONDS_PER_DAY)
+            update_missing_days(record, &records, survey, &["pvc-2".to_owned()], day * 24 * 3600)
         };
         let (mut record, missing) = (record(0), VolumeSurvey::default());
         // The clock jumps after the first day.
