@@ -106,7 +106,9 @@ fn check_nightly_backups(cluster: &TestCluster) {
 fn destructive_commands_need_an_answer_or_the_yes_flag() {
     let cluster = &TestCluster::start("confirm", "--nodes 1");
     check_addons(cluster);
+    cluster.run(1, "kube-config kubeconfig --print --name anna >anna.kubeconfig");
     check_backup_files(cluster);
+    cluster.run(1, "kube-config kubeconfig --revoke anna --yes");
     check_nightly_backups(cluster);
     for arguments in [
         "revoke-node node2 --force",
@@ -131,4 +133,6 @@ fn destructive_commands_need_an_answer_or_the_yes_flag() {
     // No cluster runs, so the restore loses nothing.
     cluster.run(1, "kube-config restore - <cluster.backup");
     cluster.wait_for_ready_node(1);
+    // The backup is from before the revocation.
+    assert!(!cluster.run(1, "kubectl get clusterrolebindings -o name").contains("kubeconfig:anna:"));
 }

@@ -20,6 +20,7 @@ use bramble_control_plane::recovery::cluster_restore::{self, RestoringNode, VOLU
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
 use bramble_control_plane::recovery::local_state::LocalStateReader;
+use bramble_control_plane::recovery::revoked_kubeconfigs::remove_revoked_kubeconfigs;
 use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
 use cluster::backup::{IncludedVolumes, StateBackup};
 use cluster::node_files::NodeMembershipState;
@@ -199,6 +200,16 @@ impl NodeAgent {
             force || !is_cluster_running(members, backup.manifest.incarnation).await,
             "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. {advice}"
         );
+        let data_dir = self.config.data_dir.clone();
+        let remove_revoked =
+            move || remove_revoked_kubeconfigs(&mut backup, &data_dir).map(|users| (backup, users));
+        let (mut backup, revoked_users) = sys::run_blocking(remove_revoked).await?;
+        for user in revoked_users {
+            progress.report(format!(
+                "The user {user} gets no rights, because its kubeconfig was revoked after the backup. \
+                 `kube-config kubeconfig --print` prints a new kubeconfig"
+            ));
+        }
         let ports = self.bind_ports()?;
         self.delete_cluster_files()?;
         if let Some(nightly) = nightly_backup {

@@ -11,7 +11,7 @@ use cluster::node_files::NodeMembershipState;
 use crate::recovery::local_state::LocalStateReader;
 
 /// The package's script `postrm` keeps this directory.
-const DIRECTORY: &str = "ended-clusters";
+pub(super) const DIRECTORY: &str = "ended-clusters";
 
 pub struct EndedClusterBackup {
     path: PathBuf,

@@ -8,5 +8,6 @@ pub mod incarnation;
 pub mod local_state;
 pub mod lost_storage_keys;
 pub mod offline_replica;
+pub mod revoked_kubeconfigs;
 pub mod state_backup;
 pub mod state_copies;
