@@ -77,6 +77,12 @@ pub fn check_editor(cluster: &TestCluster) {
         (site("*.lan/*=game:80"), Some("bramble.io/hosts")),
         (site("/login=game:80"), Some("bramble.io/hosts")),
         (site("router.lan/*=game:80,tls=router"), Some("bramble.io/hosts")),
+        (format!("{KID} create ingress early --rule 'early.lan/login*=game:80'"), None),
+        (
+            "kubectl create ingress late --dry-run=server --rule 'early.lan/*=web:80'".to_owned(),
+            Some("bramble.io/hosts"),
+        ),
+        (format!("{KID} delete ingress early"), None),
         (as_lead(&format!("label namespace kid {LABEL}")), Some("administrator")),
         (as_lead("annotate namespace kid 'bramble.io/hosts=*'"), Some("administrator")),
         (format!("echo '{endpoints}' | {}", as_lead("create -f -")), Some("administrator")),

@@ -1,7 +1,8 @@
 //! Rights within namespaces give nothing outside of them.
 //!
 //! The plugin judges the writer, and only what the write adds. Users who may write the kind in all namespaces are exempt.
-//! So the owner's charts, operators and controllers are not affected, and neither are stored objects.
+//! So the owner's charts, operators and controllers are not affected, and neither are stored objects. Only the rule against
+//! sharing a host with editors applies to all writers.
 
 mod hosts;
 mod pods;
@@ -86,12 +87,11 @@ impl AdmissionPlugin for NamespaceBoundary {
             _ if pods::has_pod(attributes) => pods::check_pod,
             _ => return Ok(()),
         };
-        match LimitedWrite::new(storage, attributes).and_then(|write| check(&write)) {
-            Some(reason) => {
-                Err(attributes.forbidden(&format!("a user with rights only in some namespaces {reason}")))
-            }
-            None => Ok(()),
+        if let Some(reason) = LimitedWrite::new(storage, attributes).and_then(|write| check(&write)) {
+            return Err(attributes.forbidden(&format!("a user with rights only in some namespaces {reason}")));
         }
+        hosts::check_hosts_of_editors(storage, attributes)
+            .map_or(Ok(()), |reason| Err(attributes.forbidden(&reason)))
     }
 }
 

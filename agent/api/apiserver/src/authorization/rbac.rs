@@ -88,7 +88,7 @@ fn role_ref_rules(binding: &Value, namespace: &str, facts: &dyn AuthorizationDat
 }
 
 /// Same as `role_ref_rules`, but a missing role has no rules.
-fn binding_rules(binding: &Value, namespace: &str, facts: &dyn AuthorizationData) -> Vec<Value> {
+pub(crate) fn binding_rules(binding: &Value, namespace: &str, facts: &dyn AuthorizationData) -> Vec<Value> {
     role_ref_rules(binding, namespace, facts).unwrap_or_default()
 }
 

@@ -55,7 +55,12 @@ async fn users_can_review_their_identity_and_permissions() {
     assert_eq!(server.create_object(path, access_review).await["status"]["allowed"], true);
 }
 
-async fn send_as_eve(server: &TestApiServer, method: Method, path: &str, body: Value) -> ApiResponse {
+pub(super) async fn send_as_eve(
+    server: &TestApiServer,
+    method: Method,
+    path: &str,
+    body: Value,
+) -> ApiResponse {
     let mut request = request_as_user(method, path, "eve", "people", body);
     request.headers_mut().insert(header::CONTENT_TYPE, "application/json".parse().unwrap());
     server.send_request(request).await

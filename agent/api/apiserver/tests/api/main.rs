@@ -23,6 +23,7 @@ mod lists;
 mod manifests;
 mod metrics;
 mod metrics_api;
+mod namespace_boundary;
 mod namespaces;
 mod node_authorization;
 mod node_projection;

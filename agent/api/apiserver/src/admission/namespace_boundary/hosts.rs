@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::LimitedWrite;
+use crate::admission::AdmissionAttributes;
+use crate::authorization::rbac::{binding_rules, rule_allows};
+use crate::authorization::{RBAC_GROUP, RequestAttributes};
 use crate::object::{array_at, str_at};
+use crate::storage::ObjectStorage;
 
 /// The hosts and wildcards that an administrator gives to a namespace, separated by commas. `*` gives all.
 pub(super) const HOSTS_ANNOTATION: &str = "bramble.io/hosts";
@@ -37,11 +41,10 @@ pub(super) fn has_hosts(group: &str, plural: &str) -> bool {
 
 pub(super) fn check_hosts(write: &LimitedWrite<'_>) -> Option<String> {
     let (namespace, plural) = (write.namespace_object(), &*write.attributes.kind.plural);
-    let given =
-        namespace["metadata"]["annotations"][HOSTS_ANNOTATION].as_str().unwrap_or_default().to_lowercase();
-    let is_given = |host: &str| given.split([',', ' ', '\n']).any(|pattern| covers(pattern, host));
-    let added: Vec<HostUse> =
-        write.added(|object| list_uses(plural, object)).filter(|new| !is_given(&new.host)).collect();
+    let added: Vec<HostUse> = write
+        .added(|object| list_uses(plural, object))
+        .filter(|new| !is_given(&namespace, &new.host))
+        .collect();
     let taken_hosts = if added.is_empty() { BTreeSet::new() } else { list_hosts_of_others(write) };
     added.into_iter().find_map(|HostUse { host, wants_key, .. }| {
         let reason = if host.starts_with('*') {
@@ -58,6 +61,66 @@ pub(super) fn check_hosts(write: &LimitedWrite<'_>) -> Option<String> {
             write.namespace
         ))
     })
+}
+
+/// Refuses a host that the editors of another namespace have taken first, because their paths would get the visitors and
+/// cookies of the new site. A namespace that already has the host keeps it, also for the routes of ACME challenges.
+pub(super) fn check_hosts_of_editors(
+    storage: &ObjectStorage,
+    attributes: &AdmissionAttributes<'_>,
+) -> Option<String> {
+    if !has_hosts(&attributes.kind.group, &attributes.kind.plural) || !attributes.subresource().is_empty() {
+        return None;
+    }
+    let (namespace, uses) = (attributes.namespace()?, list_uses(&attributes.kind.plural, attributes.object?));
+    storage.list_objects(RBAC_GROUP, "rolebindings", "").iter().find_map(|binding| {
+        let other = str_at(binding, "/metadata/namespace");
+        if other == namespace {
+            return None;
+        }
+        let rules = binding_rules(binding, other, storage);
+        let is_editable = |group: &str, plural: &str| {
+            ["create", "update", "patch"].into_iter().any(|verb| {
+                let request = RequestAttributes { verb, group, plural, ..RequestAttributes::default() };
+                rules.iter().any(|rule| rule_allows(rule, &request))
+            })
+        };
+        let host = list_hosts(storage, other, is_editable).into_iter().find(|host| {
+            uses.iter().any(|used| used.host == *host)
+                && !is_given(&storage.get_object("", "namespaces", "", other).unwrap_or_default(), host)
+                && !list_hosts(storage, namespace, has_hosts).contains(host)
+        })?;
+        Some(format!(
+            "the namespace {other} already uses the host {host}, and its editors could take the visitors of this site. Choose \
+             another host, or delete the other site. To share the host, add {host:?} to the annotation {HOSTS_ANNOTATION} of \
+             the namespace {other}"
+        ))
+    })
+}
+
+fn is_given(namespace: &Value, host: &str) -> bool {
+    let given =
+        namespace["metadata"]["annotations"][HOSTS_ANNOTATION].as_str().unwrap_or_default().to_lowercase();
+    given.split([',', ' ', '\n']).any(|pattern| covers(pattern, host))
+}
+
+/// Returns the hosts of one namespace, without rules for all hosts. `is_listed` selects kinds by group and plural.
+fn list_hosts(
+    storage: &ObjectStorage,
+    namespace: &str,
+    is_listed: impl Fn(&str, &str) -> bool,
+) -> BTreeSet<String> {
+    let mut hosts = BTreeSet::new();
+    for (group, version, plural) in
+        SITE_KINDS.into_iter().filter(|(group, _, plural)| is_listed(group, plural))
+    {
+        let Some(kind) = storage.find_kind(group, version, plural) else { continue };
+        for object in storage.list_objects_of_kind(&kind, namespace) {
+            hosts.extend(list_uses(plural, &object).into_iter().map(|used| used.host));
+        }
+    }
+    hosts.remove(ALL_HOSTS);
+    hosts
 }
 
 /// Rules for all hosts do not count, because they only get the requests that no site takes.
