@@ -5,6 +5,8 @@ use tests::TestCluster;
 const KID: &str = "kubectl --as kid -n kid";
 const LABEL: &str = "pod-security.kubernetes.io/enforce=privileged";
 const HOST_PATH: &str = r#"{"volumes": [{"name": "v", "hostPath": {"path": "/var/lib/bramble"}}]}"#;
+const CAMERA: &str =
+    r#"{"containers": [{"name": "busybox", "resources": {"limits": {"bramble.io/camera": "1"}}}]}"#;
 const NFS: &str = r#"{"volumes": [{"name": "v", "nfs": {"server": "nas.lan", "path": "/"}}]}"#;
 
 pub fn check_editor(cluster: &TestCluster) {
@@ -52,6 +54,7 @@ pub fn check_editor(cluster: &TestCluster) {
         (run_pod(NFS), Some(LABEL)),
         (run_pod(r#"{"hostNetwork": true}"#), Some(LABEL)),
         (patch_template("game", HOST_PATH), Some(LABEL)),
+        (patch_template("game", CAMERA), Some(LABEL)),
         // The editor can still change the workload to which the owner has given a path.
         (as_owner(patch_template("game", &HOST_PATH.replace("/var/lib/bramble", "/srv"))), None),
         (format!("{KID} set env deployment/game LEVEL=2"), None),

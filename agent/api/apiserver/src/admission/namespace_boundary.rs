@@ -81,6 +81,7 @@ impl AdmissionPlugin for NamespaceBoundary {
         let attributes = &request.attributes;
         let check: BoundaryCheck = match (&*attributes.kind.group, &*attributes.kind.plural) {
             ("", "namespaces") => check_namespace,
+            ("", "limitranges") => pods::check_limit_range,
             ("", "services") => check_service,
             ("", "endpoints") | ("discovery.k8s.io", "endpointslices") => check_endpoints,
             (group, plural) if hosts::has_hosts(group, plural) => hosts::check_hosts,

@@ -45,6 +45,37 @@ async fn host_of_an_editor_is_shared_only_with_the_annotation() {
 }
 
 #[tokio::test]
+async fn only_an_administrator_gives_devices_to_a_namespace() {
+    let server = start_with_role("cluster-admin").await;
+    let path = "/apis/apps/v1/namespaces/kid/deployments";
+    let workload = |name: &str, image: &str, cameras: &str| {
+        let mut deployment = deployment_manifest(name);
+        deployment["spec"]["template"]["spec"]["containers"] = json!([{"name": "main", "image": image, "resources": {"limits": {"bramble.io/camera": cameras}}}]);
+        deployment
+    };
+    let (_, message) =
+        send_as_eve(&server, Method::POST, path, workload("own", "a", "1")).await.expect_failure(403);
+    assert!(message.contains("cannot add: the device bramble.io/camera"), "{message}");
+    send_as_eve(&server, Method::POST, path, workload("own", "a", "0")).await.expect_code(201);
+    let own_path = format!("{path}/own");
+    send_as_eve(&server, Method::PUT, &own_path, workload("own", "a", "1")).await.expect_failure(403);
+    let range = json!({"metadata": {"name": "pins"},
+        "spec": {"limits": [{"type": "Container", "default": {"bramble.io/gpio": "1"}}]}});
+    let (_, message) = send_as_eve(&server, Method::POST, &format!("{KID_PATH}/limitranges"), range)
+        .await
+        .expect_failure(403);
+    assert!(message.contains("cannot give pods the device bramble.io/gpio"), "{message}");
+
+    server.create_object(path, workload("given", "a", "1")).await;
+    send_as_eve(&server, Method::PUT, &format!("{path}/given"), workload("given", "b", "1"))
+        .await
+        .expect_code(200);
+    let label = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "privileged"}}});
+    server.patch(KID_PATH, "merge", label).await.expect_code(200);
+    send_as_eve(&server, Method::PUT, &own_path, workload("own", "a", "1")).await.expect_code(200);
+}
+
+#[tokio::test]
 async fn namespaces_without_editors_share_hosts() {
     let server = start_with_role("view").await;
     for namespace in ["kid", "default"] {

@@ -1,4 +1,4 @@
-//! Keeps the pods of a namespace's users away from the node, from the NAS, and from the private images of others.
+//! Keeps the pods of a namespace's users away from the node and its devices, from the NAS, and from the private images of others.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,8 @@ use crate::object::array_at;
 use crate::storage::ObjectStorage;
 
 pub(super) const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
+/// Starts the names of the resources for cameras, serial ports, buses and named USB devices.
+const DEVICE_PREFIX: &str = "bramble.io/";
 /// The lists of a pod spec that name images: the path of the image's source in an item, and its two fields.
 const IMAGE_FIELDS: [(&str, &str, &str, &str); 4] = [
     ("/containers", "", "image", "imagePullPolicy"),
@@ -85,10 +87,25 @@ pub(super) fn check_pod(write: &LimitedWrite<'_>) -> Option<String> {
         || write.added_cached_images().next().map(|image| format!("{image} without the pull policy Always"));
     let reason = privilege.or_else(cached_image).filter(|_| !write.is_in_privileged_namespace())?;
     Some(format!(
-        "gets the pod security level baseline without nfs volumes, and cannot add: {reason}. An administrator can create \
-         the object, or allow everything in this namespace with: kubectl label --overwrite namespace {} {ENFORCE_LABEL}=privileged",
+        "gets the pod security level baseline without nfs volumes and devices, and cannot add: {reason}. An administrator \
+         can create the object, or allow everything in this namespace with: kubectl label --overwrite namespace {} {ENFORCE_LABEL}=privileged",
         write.namespace
     ))
+}
+
+/// The pods that controllers create get the defaults of a LimitRange, and those pods are not checked.
+pub(super) fn check_limit_range(write: &LimitedWrite<'_>) -> Option<String> {
+    let default_devices = |range| {
+        array_at(range, "/spec/limits").iter().flat_map(|item| list_devices(&item["default"])).collect()
+    };
+    let device: &str = write.added(default_devices).next().filter(|_| !write.is_in_privileged_namespace())?;
+    Some(format!("cannot give pods the device {device}: ask an administrator to create this LimitRange"))
+}
+
+fn list_devices(limits: &Value) -> impl Iterator<Item = &str> {
+    let requested =
+        limits.as_object().into_iter().flatten().filter(|(_, amount)| **amount != "0" && **amount != 0);
+    requested.map(|(name, _)| name.as_str()).filter(|name| name.starts_with(DEVICE_PREFIX))
 }
 
 /// Returns each kind of violation with each name or value that it concerns, so that a write can remove one of them.
@@ -103,6 +120,10 @@ fn list_privileges(pod: &Value) -> BTreeSet<(String, String)> {
     for volume in array_at(pod, "/spec/volumes") {
         let sources = ["hostPath", "nfs"].into_iter().filter(|source| !volume[source].is_null());
         privileges.extend(sources.map(|source| (format!("{source} volumes"), volume[source].to_string())));
+    }
+    for container in array_at(pod, "/spec/initContainers").iter().chain(array_at(pod, "/spec/containers")) {
+        let devices = list_devices(&container["resources"]["limits"]);
+        privileges.extend(devices.map(|name| (format!("the device {name}"), String::new())));
     }
     privileges
 }
