@@ -48,6 +48,7 @@ use forwarding::proxy::BackendProxy;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use metrics::{ApiServerMetrics, TerminatedRequest};
 use openapi::OpenApiDocuments;
+use request_options::{read_deadline, run_until};
 use route::Route;
 use serde_json::json;
 use std::pin::pin;
@@ -182,7 +183,7 @@ impl RequestHandler {
     ) -> Result<Response<Body>> {
         let trail = AuditTrail::from_request(&request);
         let query = QueryParams::from_uri(request.uri())?;
-        request_options::validate_timeout(&route, &query)?;
+        let deadline = read_deadline(&route, &query)?;
         match &route {
             Route::Health { name, check } => return self.health.response(name, check, &query),
             Route::Version => {
@@ -207,7 +208,7 @@ impl RequestHandler {
             |user| self.client_limits.open_account(user, self.is_administrator(user), &route, &request),
         )?;
         let serve = pin!(self.serve_on_leader(route, user, query, request, &trail));
-        let result = changes.record_during(account.charge_during(serve)).await;
+        let result = run_until(deadline, changes.record_during(account.charge_during(serve))).await?;
         // While this process was frozen, another node may have become the leader. Then this one has read old data.
         // A request that has changed something keeps its response: a majority has confirmed the write, and clients
         // would repeat it after status 503.
@@ -216,7 +217,10 @@ impl RequestHandler {
             result.as_ref().is_ok_and(|response| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         let is_repeatable = (is_read && !is_session) || !changes.has_any();
         let depends_on_reads = result.as_ref().err().is_none_or(|status| status.code.is_client_error());
-        if is_repeatable && depends_on_reads && !self.storage.durable().confirm_leadership(term).await {
+        if is_repeatable
+            && depends_on_reads
+            && !run_until(deadline, self.storage.durable().confirm_leadership(term)).await?
+        {
             return Err(not_leader());
         }
         match account.take_permit() {

@@ -2,6 +2,7 @@
 
 use http::{HeaderMap, header};
 use resources::values::time::parse_go_duration;
+use tokio::time::{Instant, timeout_at};
 
 use super::encoding::response_format::header_str;
 use super::route::Route;
@@ -13,18 +14,29 @@ use crate::verbs::PatchType;
 /// Maximum length of a field manager's name in bytes, the same as upstream's.
 const MAX_FIELD_MANAGER_LENGTH: usize = 128;
 
-/// Refuses a `timeout` that is not a duration. As upstream, long-running requests are not checked: the query of a
-/// proxied request belongs to another server.
-pub(super) fn validate_timeout(route: &Route, query: &QueryParams) -> Result<()> {
-    let Some(text) = query.get("timeout") else { return Ok(()) };
+/// Returns when the parameter `timeout` ends a request. As upstream, a duration of zero or less sets no deadline, and
+/// long-running requests are not checked: the query of a proxied request belongs to another server.
+pub(super) fn read_deadline(route: &Route, query: &QueryParams) -> Result<Option<Instant>> {
+    let Some(text) = query.get("timeout") else { return Ok(None) };
     let is_long_running = matches!(route, Route::Resource(target) if query.get_bool("watch")
         || matches!(target.subresource(), "attach" | "exec" | "log" | "portforward" | "proxy"));
-    if is_long_running || parse_go_duration(text).is_some() {
-        return Ok(());
+    if is_long_running {
+        return Ok(None);
     }
-    Err(Status::bad_request(format!(
-        "invalid timeout specified in the request URL - time: invalid duration {text:?}"
-    )))
+    let timeout = parse_go_duration(text).ok_or_else(|| {
+        Status::bad_request(format!(
+            "invalid timeout specified in the request URL - time: invalid duration {text:?}"
+        ))
+    })?;
+    Ok(timeout.is_positive().then(|| Instant::now() + timeout.unsigned_abs()))
+}
+
+/// Drops the work at the deadline, as if the client had disconnected. The store applies a transaction entirely or not at all.
+pub(super) async fn run_until<F: Future>(deadline: Option<Instant>, work: F) -> Result<F::Output> {
+    let Some(deadline) = deadline else { return Ok(work.await) };
+    timeout_at(deadline, work).await.map_err(|_| {
+        Status::timeout("request did not complete within requested timeout: check whether a write was applied before you repeat it")
+    })
 }
 
 /// Reads the options that all writes have: field validation, field manager and dry run.

@@ -312,7 +312,13 @@ async fn failure_policy_applies_to_unreachable_webhooks() {
     assert_eq!(message, expected);
     let ignore_patch = json!([{"op": "replace", "path": "/webhooks/0/failurePolicy", "value": "Ignore"}]);
     server.patch(&path, "json", ignore_patch).await.expect_code(200);
-    server.create_object(CONFIG_MAPS_PATH, config_map_manifest("m", "v")).await;
+    // The client's earlier timeout ends the request, and the object is not created.
+    let short_path = format!("{CONFIG_MAPS_PATH}?timeout=10ms");
+    assert_eq!(
+        server.post(&short_path, config_map_manifest("m", "v")).await.expect_failure(504).0,
+        "Timeout"
+    );
+    server.create_object(&format!("{CONFIG_MAPS_PATH}?timeout=0s"), config_map_manifest("m", "v")).await;
     // First the CA bundle does not match the certificate, then the service does not exist.
     let other_webhook = FakeWebhook::new(|_| allow_response()).await;
     let bundle_patch = json!([{"op": "replace", "path": "/webhooks/0/failurePolicy", "value": "Fail"},
