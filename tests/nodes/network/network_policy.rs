@@ -72,7 +72,7 @@ const RESTRICTED_SERVICE: &str = r"
 apiVersion: v1
 kind: Service
 metadata: {name: restricted, annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: 'RANGES'}}
-spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 8099, targetPort: 80}]}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 8099, targetPort: 80, nodePort: 30079}]}
 ";
 
 /// Its first command connects to the API server, which is on another node.
@@ -262,6 +262,9 @@ fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
     test.expect("lan", ipv6_urls, false);
     test.expect("lan", ipv4_urls, true);
+    let node_port_urls: Vec<String> = urls.iter().map(|url| url.replace(":8099", ":30079")).collect();
+    test.expect("lan", &node_port_urls[..2], true);
+    test.expect("lan", &node_port_urls[2..], false);
 }
 
 /// The agent adds a rule for pods to a firewall like ufw. `check` names the rule that other firewalls need.

@@ -154,7 +154,7 @@ fn source_ranges_come_from_the_field_or_the_annotation() {
         service["spec"]["loadBalancerSourceRanges"] = field;
         service["metadata"]["annotations"] = json!({RANGES_ANNOTATION: annotation});
         let served = ServedService::new(service);
-        for address in ["0.0.0.0:80", "192.168.1.240:80"] {
+        for address in ["0.0.0.0:80", "192.168.1.240:80", "0.0.0.0:30080", "192.168.1.99:80"] {
             assert_eq!(served.source_ranges(address).unwrap(), expected_ranges, "{annotation:?}");
         }
         assert_eq!(served.warning_reasons == ["InvalidSourceRange"], is_reported, "{annotation:?}");

@@ -53,23 +53,21 @@ impl<'a> ServiceFrontends<'a> {
             let external_ips = service
                 .external_ips
                 .iter()
-                .filter(|ip| self.node.may_serve_external_ip(**ip, protocol, number))
-                .map(|ip| (*ip, service.source_ranges_at(Some(*ip))));
+                .copied()
+                .filter(|ip| self.node.may_serve_external_ip(*ip, protocol, number));
             let ingress = service.load_balancer_ingress.iter().filter(|ingress| !ingress.has_proxy_ip_mode);
-            let ingress_ips = ingress.map(|ingress| (ingress.ip, service.source_ranges.to_vec()));
+            let ingress_ips = ingress.map(|ingress| ingress.ip);
             let endpoints = self.select_endpoints_among(port, EndpointScope::Cluster, |_| true);
             // If a pod in the host's network namespace has this address, the pod itself listens on the port.
             let is_served = |ip: IpAddr| {
                 !endpoints.contains(&SocketAddr::new(ip, number)) && !self.is_left_to_ingress(ip)
             };
-            for (ip, source_ranges) in external_ips.chain(ingress_ips).filter(|(ip, _)| is_served(*ip)) {
-                let backends =
-                    Backends { source_ranges, is_external: true, ..self.external_policy_backends(port) };
+            for ip in external_ips.chain(ingress_ips).filter(|ip| is_served(*ip)) {
+                let backends = Backends { is_external: true, ..self.external_policy_backends(port) };
                 frontends.push((frontend_at(ip, number), backends));
             }
             if let Some(node_port) = port.node_port {
                 let backends = self.external_policy_backends(port);
-                let backends = Backends { source_ranges: service.source_ranges_at(None), ..backends };
                 let all_addresses = self.unspecified_addresses();
                 frontends.extend(all_addresses.map(|ip| (frontend_at(ip, node_port), backends.clone())));
             }
@@ -102,7 +100,6 @@ impl<'a> ServiceFrontends<'a> {
         ports
             .flat_map(|port| {
                 let backends = self.external_policy_backends(port);
-                let backends = Backends { source_ranges: service.source_ranges.to_vec(), ..backends };
                 self.unspecified_addresses().map(move |ip| {
                     let address = SocketAddr::new(ip, port.number);
                     (Frontend { protocol: port.protocol, address }, backends.clone())
@@ -125,11 +122,13 @@ impl<'a> ServiceFrontends<'a> {
     }
 
     /// The endpoints for a node port, an external IP or a load balancer. As in kube-proxy, the external traffic
-    /// policy applies neither to pods nor to this node, which would find no endpoint on most nodes.
+    /// policy applies neither to pods nor to this node, which would find no endpoint on most nodes. Unlike in
+    /// kube-proxy, the source ranges apply to all these frontends, so that a client cannot avoid them at the node port.
     fn external_policy_backends(&self, port: &ServicePortInfo) -> Backends {
         let is_local = self.service.is_external_policy_local;
         let cluster_endpoints = is_local.then(|| self.select_endpoints(port, EndpointScope::Nearest));
-        Backends { cluster_endpoints, ..self.port_backends(port, is_local) }
+        let source_ranges = self.service.source_ranges.to_vec();
+        Backends { cluster_endpoints, source_ranges, ..self.port_backends(port, is_local) }
     }
 
     fn port_backends(&self, port: &ServicePortInfo, is_local: bool) -> Backends {

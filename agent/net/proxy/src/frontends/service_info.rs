@@ -42,7 +42,6 @@ pub(crate) struct ServiceInfo {
     pub(crate) health_check_node_port: Option<u16>,
     pub(crate) source_ranges: Box<[IpNet]>,
     pub(crate) session_affinity_timeout: Option<Duration>,
-    pub(crate) is_load_balancer: bool,
     pub(crate) is_ingress_service: bool,
     pub(crate) is_internal_policy_local: bool,
     pub(crate) is_external_policy_local: bool,
@@ -113,7 +112,6 @@ impl ServiceInfo {
             health_check_node_port: spec.health_check_node_port.and_then(parse_port_number),
             source_ranges,
             session_affinity_timeout: session_affinity_timeout(spec),
-            is_load_balancer,
             is_ingress_service: is_ingress_service(service),
             is_internal_policy_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             is_external_policy_local: spec.external_traffic_policy.as_deref() == Some("Local"),
@@ -122,15 +120,6 @@ impl ServiceInfo {
             sends_proxy_protocol: has_annotation(service, &PROXY_PROTOCOL_ANNOTATIONS),
             warnings: warnings.into(),
         })
-    }
-
-    /// The clients that may use an external IP, or the node ports if `external_ip` is `None`. As in Kubernetes, source
-    /// ranges protect only the addresses of a load balancer. Services of other types can have the annotation, and have no
-    /// other addresses that it could mean.
-    pub(crate) fn source_ranges_at(&self, external_ip: Option<IpAddr>) -> Vec<IpNet> {
-        let is_restricted = !self.is_load_balancer
-            || self.load_balancer_ingress.iter().any(|ingress| Some(ingress.ip) == external_ip);
-        if is_restricted { self.source_ranges.to_vec() } else { Vec::new() }
     }
 
     /// Whether new clients may use an endpoint.
