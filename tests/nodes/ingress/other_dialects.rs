@@ -119,6 +119,23 @@ fn check_nginx_class(client: &IngressClient<'_>) {
     let message = client.cluster.wait_for_event("sso", "ClassAdopted");
     assert!(message.contains("no controller for the class nginx"), "{message}");
     wait_for_ingress_addresses(client.cluster, "sso", &[&client.node_address]);
+
+    client.cluster.run(
+        1,
+        "kubectl create namespace ingress-nginx && \
+         kubectl -n ingress-nginx create configmap left --from-literal whitelist-source-range=192.0.2.0/24",
+    );
+    client
+        .cluster
+        .wait_for_success(1, "kubectl get ingressclass bramble -o yaml | grep 'global-access-rules: nginx'");
+    client.cluster.wait_until_caught_up();
+    assert_eq!(client.fetch_status(&request("/")), "503");
+    client.cluster.run(1, "kubectl -n ingress-nginx delete configmap left");
+    client
+        .cluster
+        .wait_for_success(1, "! kubectl get ingressclass bramble -o yaml | grep global-access-rules");
+    client.cluster.wait_until_caught_up();
+    client.assert_page(&request("/"), "application / 0");
 }
 
 fn check_traefik_class(client: &IngressClient<'_>) {

@@ -1,5 +1,6 @@
 //! Runs on the leader: writes the status of Ingresses and Gateways, and reports what is wrong with them.
 
+mod global_rules;
 mod reserved_ports;
 pub(crate) mod site_faults;
 pub(crate) mod site_snapshot;
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::global_rules::record_global_rules;
 use self::reserved_ports::{plan_reservations, release_ports, write_reservations};
 use self::site_faults::{SiteFaults, fault_of_problem, find_gateway_faults, find_wrong_certificate};
 use self::site_snapshot::{
@@ -70,6 +72,7 @@ pub async fn run_ingress_controller(
         tracing::debug!(%error, "cannot create IngressClass yet");
         sleep(RETRY_DELAY).await;
     }
+    let _global_rules = AbortOnDropHandle::new(tokio::spawn(record_global_rules(client.clone())));
     let (events, event_writer) = EventRecorder::new(client.clone());
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (objects, mut changes) = RouteObjectWatch::start(&client, TraefikKind::ALL);

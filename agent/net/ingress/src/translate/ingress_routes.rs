@@ -36,7 +36,7 @@ pub(crate) use self::classes::{
 use self::middlewares::add_middlewares;
 pub(crate) use self::middlewares::translate_middlewares;
 use self::paths::IngressPath;
-pub(crate) use self::site_settings::add_site_settings;
+pub(crate) use self::site_settings::{GLOBAL_RULES_ANNOTATION, add_site_settings};
 use crate::translate::annotations::{
     AnnotationProblem, IngressAnnotations, RefusalScope, waived_annotations,
 };
@@ -70,6 +70,13 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
             is_refusal,
             hidden_rule: None,
         });
+    }
+    if annotations.is_for_nginx && builder.site_settings.refuses_nginx_class {
+        let message = "a ConfigMap in the namespace ingress-nginx has access rules or snippets for all sites, which Bramble \
+                       does not apply, so this site answers with an error. Set these rules as annotations of the Ingresses, \
+                       then delete the ConfigMap: kubectl -n ingress-nginx get configmaps -o yaml";
+        builder.report_refusal(&object, "UnsupportedParameters", message.to_owned());
+        annotations.refusal.get_or_insert(RefusalScope::Paths);
     }
     let Some(spec) = ingress.spec.as_ref() else { return };
     // Client certificates are required even if this Ingress is refused, because they also protect other Ingresses of its

@@ -8,6 +8,7 @@ use ingress_server::routing::table::RouteAction;
 use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
 use serde_json::{Value, json};
 
+use super::middlewares::middleware;
 use super::{PORTS, find_route};
 use crate::tests::fixture::{BuiltRoutes, TestObjects, build_routes, ingress, service};
 use crate::translate::ingress_routes::ingress_owner;
@@ -55,6 +56,35 @@ fn class_is_adopted_while_its_controller_has_no_ingress_class() {
     by_name["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
     let objects = [vec![by_name, class(OWN), class(("traefik", TRAEFIK))], service("web", &[])].concat();
     assert_eq!(build_routes(&TestObjects(objects), PORTS).problems, [], "the other controller works");
+}
+
+#[test]
+fn sites_are_refused_while_global_rules_of_their_controller_are_not_replaced() {
+    for (rules, middlewares, other_class, expected) in [
+        ("nginx", "", None, &["nginx"][..]),
+        ("traefik", "", None, &["bramble", "nginx"]),
+        ("traefik", "", Some(("traefik", TRAEFIK)), &[]),
+        ("nginx,traefik", "default-lan@kubernetescrd", None, &[]),
+    ] {
+        let mut own = class(OWN);
+        own["metadata"]["annotations"] =
+            json!({"bramble.io/global-access-rules": rules, "bramble.io/default-middlewares": middlewares});
+        let lan = middleware("default", "lan", &json!({"ipAllowList": {"sourceRange": ["10.0.0.0/8"]}}));
+        let mut objects = [vec![own, lan], service("web", &[])].concat();
+        objects.extend(other_class.map(class));
+        let mut names = vec!["bramble", "nginx"];
+        for &name in &names {
+            let mut web = ingress(name, &[], &[(name, "Prefix", "/", "web")]);
+            web["spec"]["ingressClassName"] = name.into();
+            objects.push(web);
+        }
+        let built = build_routes(&TestObjects(objects), PORTS);
+        names.retain(|host| {
+            matches!(find_route(&built, 80, host, "/").unwrap().action, RouteAction::Fail(..))
+        });
+        assert_eq!(names, expected, "{rules}");
+        assert_eq!(built.problems.iter().any(|problem| problem.is_refusal), !names.is_empty(), "{rules}");
+    }
 }
 
 #[test]

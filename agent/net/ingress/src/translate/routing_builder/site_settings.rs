@@ -19,8 +19,10 @@ pub(crate) struct SiteSettings {
     pub redirects_to_https: bool,
     /// The filters and the largest body of the default middlewares.
     pub default_policy: RoutePolicy,
-    /// Replaces the action of all routes if a default middleware cannot be used.
+    /// Replaces the action of all routes if an access rule for all sites cannot be applied.
     pub refusal: Option<RouteAction>,
+    /// True if the settings of ingress-nginx have access rules for all of its sites.
+    pub refuses_nginx_class: bool,
     pub trusted_proxies: Vec<IpNet>,
     /// The controller for which the Ingresses of Bramble's own class were written.
     pub default_class: Option<AdoptedClass>,
