@@ -30,6 +30,7 @@ use crate::encryption::{PodEncryption, public_key_of_node};
 use crate::home_networks::addresses_of_node;
 use crate::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 use crate::start_gate::PodStartGate;
+use crate::static_addresses::StaticPodAddresses;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
@@ -124,9 +125,11 @@ impl PodNetworkController {
         // The kernel needs some milliseconds to create a network namespace.
         let service_namespace =
             sys::run_blocking(move || ClusterIpNamespace::open_or_create(&namespace_path)).await?;
+        let static_addresses = Arc::new(StaticPodAddresses::load(files.data_directory()).await);
         let pod_network = NodePodNetwork {
             network: receiver,
             previous_addresses: Arc::default(),
+            static_addresses,
             source_check_error: Arc::default(),
             service_namespace: service_namespace.clone(),
             policy_enforcer,

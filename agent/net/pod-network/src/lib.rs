@@ -8,6 +8,7 @@ mod encryption;
 mod home_networks;
 mod node_ipv6;
 mod start_gate;
+mod static_addresses;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,6 +20,8 @@ use ipnet::IpNet;
 use network::{ClusterIpNamespace, NetworkError, NodeNetwork};
 use network_policy::PolicyEnforcerHandle;
 use tokio::sync::watch;
+
+use crate::static_addresses::StaticPodAddresses;
 
 pub use controller::{MonitoredNode, PodNetworkController, TunnelNetworks};
 pub use home_networks::{HomeNetworkTask, select_own_networks};
@@ -35,6 +38,7 @@ pub struct NodePodNetwork {
     pub start_gate: PodStartGate,
     /// The kubelet can report these addresses before the network is up. `attach` passes them to the network.
     previous_addresses: Arc<parking_lot::Mutex<BTreeMap<String, Ipv4Addr>>>,
+    static_addresses: Arc<StaticPodAddresses>,
     /// Why the last pod could send from other addresses than its own.
     source_check_error: Arc<parking_lot::Mutex<Option<String>>>,
     /// The service ranges that this node can serve, IPv4 first.
@@ -64,12 +68,17 @@ impl NodePodNetwork {
         }
         let (network, ipv4_address) = loop {
             let network = self.wait_until_up().await?;
-            network.reserve_previous_addresses(self.previous_addresses.lock().clone());
+            let mut previous_addresses = self.previous_addresses.lock().clone();
+            previous_addresses.extend(self.static_addresses.previous.clone());
+            network.reserve_previous_addresses(previous_addresses);
             match network.attach_pod(pod_uid, netns, is_static).await {
                 Err(NetworkError::Replaced) => {}
                 result => break (network, result?),
             }
         };
+        if is_static {
+            self.static_addresses.save(pod_uid, ipv4_address).await;
+        }
         if !can_route {
             // Pods also run on older kernels. The node reports that network policies can be passed there.
             let result = network.restrict_pod_sources(ipv4_address, netns).await;
@@ -84,6 +93,7 @@ impl NodePodNetwork {
     }
 
     pub async fn detach(&self, pod_uid: &str) -> Result<()> {
+        self.static_addresses.release(pod_uid).await;
         loop {
             match self.wait_until_up().await?.detach_pod(pod_uid).await {
                 Err(NetworkError::Replaced) => {}
