@@ -74,7 +74,7 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
     if annotations.is_for_nginx && builder.site_settings.refuses_nginx_class {
         let message = "a ConfigMap in the namespace ingress-nginx has access rules or snippets for all sites, which Bramble \
                        does not apply, so this site answers with an error. Set these rules as annotations of the Ingresses, \
-                       then delete the ConfigMap: kubectl -n ingress-nginx get configmaps -o yaml";
+                       then run `kubectl -n ingress-nginx delete configmap NAME`";
         builder.report_refusal(&object, "UnsupportedParameters", message.to_owned());
         annotations.refusal.get_or_insert(RefusalScope::Paths);
     }
