@@ -4,6 +4,7 @@
 //! that all of them accept the same settings. It does no file I/O.
 
 mod imager;
+mod invalid_toml;
 mod node_role;
 mod sections;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use std::ops::Range;
 use ipnet::IpNet;
 
 pub use imager::{IMAGER_FILES, ImagerSettings, import_imager_settings};
+pub use invalid_toml::{blank_invalid_lines, erase_secret_values};
 pub use node_role::{NodeRole, NodeRoleError};
 pub use sections::data_disk::DataDiskSettings;
 use sections::data_disk::read_data_disk;

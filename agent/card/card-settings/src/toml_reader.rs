@@ -15,7 +15,7 @@ use crate::text_decoding::is_typographic;
 use crate::{CardNodeSettings, ParsedSettings};
 
 /// All valid keys differ by more edits from the keys of secrets.
-const MAX_TYPOS: usize = 2;
+pub(crate) const MAX_TYPOS: usize = 2;
 
 /// A problem in a settings file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -6,7 +6,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use card_settings::{ParsedSettings, blank_secrets, decode_settings_file};
+use card_settings::{
+    ParsedSettings, blank_invalid_lines, blank_secrets, decode_settings_file, erase_secret_values,
+};
 
 use super::{
     SETTINGS_FILE, apply, imager, parse_settings, parse_settings_with_secrets, read_state_file,
@@ -57,7 +59,18 @@ pub fn report_mistakes(boot: &Path, root: &Path, text: &str, problems: &str) -> 
     report_problem(boot, &format!("{problems}\n{note}"))
 }
 
-/// Like [`report_mistakes`], for a file that cannot be parsed.
+/// Like [`report_mistakes`], for a file that is not valid TOML.
+pub fn report_syntax_errors(boot: &Path, root: &Path, text: &str, problems: &str) -> anyhow::Error {
+    let note = match move_secrets_of_invalid_file(boot, root, text) {
+        Ok(()) => "The node has removed the passwords and secrets from the file. It keeps each secret that is now \"\" \
+                   for the corrected file. Type a secret again if its key has no value."
+            .to_owned(),
+        Err(error) => format!("The card still holds passwords and secrets: {error:#}"),
+    };
+    report_problem(boot, &format!("{problems}\nNothing was applied. {note}"))
+}
+
+/// Like [`report_mistakes`], for a file that cannot be read as text.
 pub fn report_unreadable_file(boot: &Path, root: &Path, problem: &str) -> anyhow::Error {
     if let Err(error) = imager::move_imager_files(boot, root) {
         eprintln!("warning: {error:#}");
@@ -73,13 +86,34 @@ pub fn report_unreadable_file(boot: &Path, root: &Path, problem: &str) -> anyhow
 fn move_secrets(boot: &Path, root: &Path, text: &str) -> Result<()> {
     let typed = parse_settings(text, root);
     if !typed.secret_values.is_empty() {
-        let mut secrets = read_pending_secrets(root);
-        secrets.extend(typed.secret_values);
-        let path = root.join(STATE_DIRECTORY).join(PENDING_SECRETS_FILE);
-        replace_file(&path, &serde_json::to_vec(&secrets)?, 0o600)?;
+        add_pending_secrets(root, typed.secret_values)?;
         apply::overwrite_boot_file(boot, SETTINGS_FILE, text, &blank_secrets(text, &typed.secret_spans))?;
     }
     imager::move_imager_files(boot, root)
+}
+
+/// Keeps the secrets of the valid lines for the corrected file, and erases the other secrets.
+fn move_secrets_of_invalid_file(boot: &Path, root: &Path, text: &str) -> Result<()> {
+    let valid_text = blank_invalid_lines(text, &parse_settings(text, root).problems).unwrap_or_default();
+    let typed = parse_settings(&valid_text, root);
+    if !typed.secret_values.is_empty() {
+        add_pending_secrets(root, typed.secret_values)?;
+    }
+    let blank_text = blank_secrets(text, &typed.secret_spans);
+    let erased_text = erase_secret_values(&blank_text);
+    if erased_text != blank_text {
+        let original_path = root.join(STATE_DIRECTORY).join(EDITOR_BACKUPS_DIRECTORY).join(SETTINGS_FILE);
+        replace_file(&original_path, text.as_bytes(), 0o600)?;
+    }
+    apply::overwrite_boot_file(boot, SETTINGS_FILE, text, &erased_text)?;
+    imager::move_imager_files(boot, root)
+}
+
+fn add_pending_secrets(root: &Path, typed_secrets: SecretsByField) -> Result<()> {
+    let mut secrets = read_pending_secrets(root);
+    secrets.extend(typed_secrets);
+    let path = root.join(STATE_DIRECTORY).join(PENDING_SECRETS_FILE);
+    replace_file(&path, &serde_json::to_vec(&secrets)?, 0o600)
 }
 
 /// Blanks the secrets in each backup of the settings file. A backup with mistakes or in an editor's own format can have

@@ -25,9 +25,9 @@ pub fn handle_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSett
         lines.map(|problem| format!("Line {} of {SETTINGS_FILE}: {}", problem.line, problem.public_text)),
     );
     let problems = format_problems(SETTINGS_FILE, parsed);
-    // A problem without a field is a syntax error, after which the meaning of other lines and the position of a secret are unknown.
+    // A problem without a field is a syntax error, after which the meaning of other lines is uncertain.
     if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
-        return card_secrets::report_unreadable_file(boot, root, &problems);
+        return card_secrets::report_syntax_errors(boot, root, text, &problems);
     }
     let outcome = match apply_valid_settings(boot, root, text, parsed) {
         Ok(()) => "Only the valid hostname, SSH keys, Wi-Fi and network settings were applied.".to_owned(),

@@ -82,12 +82,28 @@ fn member_applies_the_new_password_of_a_corrected_file() {
 }
 
 #[test]
-fn file_that_does_not_parse_is_untouched_and_its_error_says_so() {
-    let text = format!("role = master\n{WIFI}");
-    let card = card_with_accounts(&text);
-    card.run_first_boot().unwrap_err();
-    assert_eq!(card.read_text("boot/bramble.toml"), text);
-    assert!(card.read_text("boot/bramble-errors.txt").contains("still holds its passwords"));
+fn secrets_leave_invalid_toml_and_apply_after_the_correction() {
+    let card = card_with_accounts(&format!("role = master\n{WIFI}"));
+    for _ in 0..2 {
+        card.run_first_boot().unwrap_err();
+        assert!(!card.read_text("boot/bramble.toml").contains("horse"));
+        assert!(!card.exists("root/etc/bramble/wifi.conf"));
+    }
+    correct_file(&card, "master", "'master'");
+    assert!(card.read_text("root/etc/bramble/wifi.conf").contains("correct horse"));
+}
+
+#[test]
+fn uncertain_secret_of_invalid_toml_has_to_be_typed_again() {
+    for text in [WIFI.replace("horse'", "horse"), WIFI.replace("[wifi]", "wifi]")] {
+        let card = card_with_accounts(&text);
+        for _ in 0..2 {
+            card.run_first_boot().unwrap_err();
+            assert!(card.read_text("boot/bramble.toml").trim_end().ends_with("'home'\npassword ="), "{text}");
+            assert!(!card.read_text("boot/bramble-errors.txt").contains("horse"));
+            assert_eq!(card.read_text(&format!("root/{STATE_DIRECTORY}/editor-backups/bramble.toml")), text);
+        }
+    }
 }
 
 #[test]
