@@ -123,6 +123,8 @@ enable_ssh: true
 runcmd:
   - [ sh, -c, "echo 'pam ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/010_pam-nopasswd" ]
   - [ chmod, '0440', '/etc/sudoers.d/010_pam-nopasswd' ]
+  - [ sh, -c, "echo 'pam ALL=(ALL) NOPASSWD:ALL' >'/etc/sudoers.d/010_pam-nopasswd'" ]
+  - [ sh, -c, "chmod 0440 '/etc/sudoers.d/010_pam-nopasswd'" ]
   - [ rfkill, unblock, wifi ]
   - [ sh, -c, "for f in /var/lib/systemd/rfkill/*:wlan; do echo 0 > \"$f\"; done" ]"#,
     );

@@ -122,13 +122,15 @@ fn remove_defaults(config: &mut YamlMapping) {
 
 /// Whether a command is one with which Imager turns on SSH, Wi-Fi or `sudo` without a password.
 fn is_needless_command(line: &str) -> bool {
-    let sudoers_path = line.rsplit([' ', '>']).next().unwrap_or_default();
+    // The versions of Imager differ in which commands they give to a shell, and in which words they quote.
+    let command = line.strip_prefix("sh -c ").unwrap_or(line).replace('\'', "");
+    let sudoers_path = command.rsplit([' ', '>']).next().unwrap_or_default();
     let user =
         sudoers_path.strip_prefix("/etc/sudoers.d/010_").and_then(|name| name.strip_suffix("-nopasswd"));
     NEEDLESS_COMMANDS.contains(&line)
         || user.is_some_and(|user| {
-            line == format!("chmod 0440 {sudoers_path}")
-                || line == format!("sh -c echo '{user} ALL=(ALL) NOPASSWD:ALL' >{sudoers_path}")
+            command == format!("chmod 0440 {sudoers_path}")
+                || command == format!("echo {user} ALL=(ALL) NOPASSWD:ALL >{sudoers_path}")
         })
 }
 
