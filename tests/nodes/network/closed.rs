@@ -130,7 +130,7 @@ fn check_visitors(cluster: &TestCluster, targets: &Targets) {
         ("NODE:8080/api/status -H CF-Connecting-IP:192.168.1.9", ["401", "401", "401"]),
         ("NODE/api/status -H Host:status.example.org", ["401", "200", "200"]),
         ("NODE/api/status -H Host:status.example.org -H X-Forwarded-For:192.168.1.9", ["401", "401", "401"]),
-        ("HTTPS_NODE:5000/v2/_catalog", ["401", "200", "200"]),
+        ("HTTPS_NODE:5000/v2/_catalog", ["401", "401", "401"]),
         ("HTTPS_NODE:6443/api/v1/pods", ["401", "401", "401"]),
         ("HTTPS_NODE:10250/pods", ["401", "401", "401"]),
         ("NODE:30080", ["200", "200", "200"]),
@@ -227,6 +227,12 @@ fn check_confinement(cluster: &TestCluster) {
 
 /// Also shows that the routes of the guest work.
 fn check_settings(cluster: &TestCluster, all_targets: &[Targets; 2]) {
+    let settings = r#"{"data": {"anonymousPull": "true"}}"#;
+    cluster.run(1, &format!("kubectl -n kube-system patch configmap bramble-registry -p '{settings}'"));
+    for targets in all_targets {
+        expect(cluster, targets, Guest, "HTTPS_NODE:5000/v2/_catalog", "200");
+        expect(cluster, targets, Stranger, "HTTPS_NODE:5000/v2/_catalog", "401");
+    }
     let lan = format!("{}/24", all_targets[0].node);
     let spec = serde_json::json!({"spec": {"homeNetworks": STRANGER_ADDRESSES,
         "podNetwork": {"routedNetworks": [lan, format!("{LAN_IPV6_PREFIX}:/64")]}}});

@@ -75,10 +75,10 @@ fn enable_registry(cluster: &TestCluster) -> String {
         let address = cluster.node_address(node);
         for host in [format!("node{node}.local:5000"), "bramble.local:5000".to_owned()] {
             let line = format!(
-                "curl -sf --cacert /var/lib/bramble/pki/ca.crt --resolve {host}:{address} https://{host}/v2/_catalog"
+                "curl -s --cacert /var/lib/bramble/pki/ca.crt --resolve {host}:{address} https://{host}/v2/_catalog"
             );
-            let catalog = cluster.wait_for_success(node, &line);
-            assert!(catalog.contains("repositories"), "{catalog}");
+            let response = cluster.wait_for_success(node, &line);
+            assert!(response.contains("UNAUTHORIZED"), "{response}");
         }
     }
     cluster.api::<ServiceAccount>().in_namespace("kube-system").wait_for("registry-push", "exists", |_| true);
@@ -189,8 +189,7 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     // A client certificate replaces the token.
     let target = format!("{address}:5000/team/spare:latest");
     let push_without_token = skopeo.push_command("hypriot_rpi-nano-httpd.docker.tar", &target, None);
-    let error = cluster.expect_failure("lan", &push_without_token);
-    assert!(error.contains("log in with a token"), "{error}");
+    cluster.expect_failure("lan", &push_without_token);
     skopeo.with_client_certificate(|| {
         cluster.run("lan", &push_without_token);
     });
@@ -209,15 +208,17 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     }
     let repositories = cluster.run(1, "kubectl get imagerepositories");
     assert!(repositories.contains("team/spare"), "{repositories}");
-    check_plain_http(&cluster, &address);
 
-    // Private images need credentials, except on the nodes.
-    let settings = r#"{"data": {"anonymousPull": "false"}}"#;
-    cluster.run(1, &format!("kubectl -n kube-system patch configmap bramble-registry -p '{settings}'"));
+    // Other machines need credentials, until the owner makes the images public.
     let tags = format!("curl -sk https://{address}:5000/v2/web/tags/list");
-    cluster.wait_for_stdout("lan", &format!("{tags} -o /dev/null -w '%{{http_code}}'"), "401");
     let response = cluster.run("lan", &tags);
     assert!(response.contains("UNAUTHORIZED"), "{response}");
+    let settings = r#"{"data": {"anonymousPull": "true"}}"#;
+    cluster.run(1, &format!("kubectl -n kube-system patch configmap bramble-registry -p '{settings}'"));
+    cluster.wait_for_stdout("lan", &format!("{tags} -o /dev/null -w '%{{http_code}}'"), "200");
+    check_plain_http(&cluster, &address);
+    let error = cluster.expect_failure("lan", &skopeo.push_command(archive, &target, None));
+    assert!(error.contains("log in with a token"), "{error}");
 
     // Node 1 received the images, and its card is lost.
     cluster.wait_for_three_voters(1);

@@ -23,7 +23,7 @@ use crate::{
 struct TestRegistry {
     registry: Arc<ImageRegistry>,
     router: axum::Router,
-    settings: watch::Sender<RegistrySettings>,
+    _settings: watch::Sender<RegistrySettings>,
 }
 
 struct TestResponse {
@@ -57,7 +57,7 @@ impl TestRegistry {
             is_from_home: true,
         };
         let router = registry_router(registry.clone()).layer(Extension(connection));
-        Self { registry, router, settings }
+        Self { registry, router, _settings: settings }
     }
 
     async fn send(&self, method: Method, path: &str, body: impl Into<Body>) -> TestResponse {
@@ -162,7 +162,6 @@ async fn user_who_pulls_one_repository_gets_only_its_blobs() {
     pusher.push_image("app", "1", std::slice::from_ref(&own)).await;
     pusher.push_image("other", "1", std::slice::from_ref(&foreign)).await;
     let without_image = pusher.push_blob("writable", b"ABCDEFGH").await;
-    registry.settings.send_modify(|settings| settings.anonymous_pull = false);
     api.lock_state().reviews.insert("subjectaccessreviews", |review| {
         let request = &review["spec"]["resourceAttributes"];
         let is_allowed =
@@ -179,6 +178,26 @@ async fn user_who_pulls_one_repository_gets_only_its_blobs() {
             let path = format!("/v2/{repository}/blobs/{digest}");
             assert_eq!(registry.send(method, &path, "").await.status, status, "{path}");
         }
+    }
+}
+
+#[tokio::test]
+async fn user_who_may_only_push_finds_blobs_but_cannot_read_them() {
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
+    let registry = TestRegistry::start(&api, "a", &[("a", new_node_content(dir.path(), "a"))]);
+    api.lock_state().reviews.insert("subjectaccessreviews", |review| {
+        let request = &review["spec"]["resourceAttributes"];
+        let is_allowed = request["name"] == "app" && request["verb"] == "create";
+        review["status"] = json!({"allowed": is_allowed});
+    });
+    let digest = registry.push_blob("app", b"12345678").await;
+    for (method, repository, status) in [
+        (Method::HEAD, "app", StatusCode::OK),
+        (Method::GET, "app", StatusCode::FORBIDDEN),
+        (Method::HEAD, "other", StatusCode::FORBIDDEN),
+    ] {
+        let path = format!("/v2/{repository}/blobs/{digest}");
+        assert_eq!(registry.send(method, &path, "").await.status, status, "{path}");
     }
 }
 

@@ -373,6 +373,8 @@ mod tests {
             let result = access.authorize(&HTTPS, &headers(authorization), kind, repository).await;
             result.map_or_else(|error| error.status.as_u16(), |()| 200)
         };
+        assert_eq!(status(None, RepositoryAccess::Pull, "app").await, 401);
+        settings.send_modify(|settings| settings.anonymous_pull = true);
         assert_eq!(status(None, RepositoryAccess::Pull, "app").await, 200);
         assert_eq!(status(None, RepositoryAccess::Push, "app").await, 401);
         assert_eq!(status(Some("Bearer anonymous"), RepositoryAccess::Push, "app").await, 401);
@@ -390,8 +392,7 @@ mod tests {
 
     #[tokio::test]
     async fn tokens_without_encryption_are_accepted_only_from_this_node() {
-        let (_settings, receiver) =
-            watch::channel(RegistrySettings { anonymous_pull: false, ..RegistrySettings::default() });
+        let (_settings, receiver) = watch::channel(RegistrySettings::default());
         let access = AccessControl::new(test_client(), receiver, "secret");
         let remote = RegistryConnection::default();
         let local = RegistryConnection { is_local: true, ..RegistryConnection::default() };
@@ -433,7 +434,8 @@ mod tests {
 
     #[tokio::test]
     async fn docker_is_told_where_to_get_a_token() {
-        let (_settings, receiver) = watch::channel(RegistrySettings::default());
+        let (_settings, receiver) =
+            watch::channel(RegistrySettings { anonymous_pull: true, ..RegistrySettings::default() });
         let access = AccessControl::new(test_client(), receiver, "secret");
         let response = access.check_version_request(&HTTPS, &headers(None)).await.unwrap_err();
         let response = axum::response::IntoResponse::into_response(response);

@@ -200,7 +200,13 @@ impl ImageRegistry {
                 return Err(RegistryApiError::invalid_name(repository));
             }
             let access = required_access(&resource, &parts.method);
-            self.access.authorize(connection, headers, access, repository).await?;
+            let authorize = |access| self.access.authorize(connection, headers, access, repository);
+            // A client that may only push has to ask which blobs and manifests exist already.
+            if let Err(error) = authorize(access).await
+                && (parts.method != Method::HEAD || authorize(RepositoryAccess::Push).await.is_err())
+            {
+                return Err(error);
+            }
         }
         match resource {
             RegistryResource::Version => {

@@ -14,7 +14,7 @@ pub const SETTINGS_CONFIG_MAP: &str = "bramble-registry";
 pub(crate) const SETTINGS_NAMESPACE: &str = "kube-system";
 pub(crate) const NODE_HOSTS_KEY: &str = "nodeHosts";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistrySettings {
     /// `enabled`: whether the registry runs.
     pub enabled: bool,
@@ -29,26 +29,13 @@ pub struct RegistrySettings {
     pub node_hosts: Vec<String>,
 }
 
-impl Default for RegistrySettings {
-    fn default() -> Self {
-        Self {
-            enabled: false,
-            anonymous_pull: true,
-            untagged_lifetime: None,
-            aliases: Vec::new(),
-            node_hosts: Vec::new(),
-        }
-    }
-}
-
 impl From<&BTreeMap<String, String>> for RegistrySettings {
     fn from(data: &BTreeMap<String, String>) -> Self {
         let value = |key: &str| data.get(key).map(|value| value.trim());
         let days = value("deleteUntaggedAfterDays").and_then(|days| days.parse::<u32>().ok());
         Self {
             enabled: value("enabled") == Some("true"),
-            // A mistake must not make private images public.
-            anonymous_pull: value("anonymousPull").is_none_or(|value| value == "true"),
+            anonymous_pull: value("anonymousPull") == Some("true"),
             untagged_lifetime: days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600)),
             aliases: split_hosts(value("aliases").unwrap_or_default()),
             node_hosts: split_hosts(value(NODE_HOSTS_KEY).unwrap_or_default()),
@@ -101,14 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registry_is_disabled_by_default_and_private_after_a_mistake() {
+    fn registry_is_disabled_and_private_by_default() {
         let parse = |entries: &[(&str, &str)]| {
             let entries = entries.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
             RegistrySettings::from(&entries.collect::<BTreeMap<_, _>>())
         };
         assert_eq!(parse(&[]), RegistrySettings::default());
         assert_eq!(parse(&[("enabled", "true")]), RegistrySettings { enabled: true, ..Default::default() });
-        assert!(!parse(&[("anonymousPull", "no")]).anonymous_pull);
+        assert!(!parse(&[]).anonymous_pull && !parse(&[("anonymousPull", "no")]).anonymous_pull);
+        assert!(parse(&[("anonymousPull", "true")]).anonymous_pull);
         let lifetime = parse(&[("deleteUntaggedAfterDays", "7")]).untagged_lifetime;
         assert_eq!(lifetime, Some(Duration::from_secs(604_800)));
         assert_eq!(parse(&[("deleteUntaggedAfterDays", "soon")]).untagged_lifetime, None);
