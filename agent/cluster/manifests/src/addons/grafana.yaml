@@ -1,4 +1,4 @@
-# Dashboards at port 3000 of every node. They need a sign-in if the status pages do.
+# Dashboards at port 3000 of every node, for the home network. They need a sign-in if the status pages do.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: grafana, namespace: monitoring}
@@ -84,4 +84,7 @@ metadata: {name: grafana, namespace: monitoring}
 spec:
   type: LoadBalancer
   selector: {app: grafana}
-  ports: [{name: http, port: 3000, targetPort: http}]
+  loadBalancerSourceRanges: SOURCE_RANGES
+  # Source ranges do not protect a node port. The number 0 releases the node port of an earlier version.
+  allocateLoadBalancerNodePorts: false
+  ports: [{name: http, port: 3000, targetPort: http, nodePort: 0}]
