@@ -253,17 +253,12 @@ async fn addons_are_enabled_updated_and_disabled() {
 }
 
 #[tokio::test]
-async fn grafana_answers_only_private_addresses_and_loses_its_node_port() {
+async fn grafana_answers_only_private_addresses() {
     let server = TestApiServer::new().await;
     let client = server.api.in_process_client(User::admin());
     let addon = Addon::find("monitoring").unwrap();
     addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
-    let path = "/api/v1/namespaces/monitoring/services/grafana";
-    let ports = json!([{"name": "http", "port": 3000, "targetPort": "http", "nodePort": 30300}]);
-    server.patch(path, "merge", json!({"spec": {"ports": ports}})).await.expect_code(200);
-    addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
-    let service = server.get(path).await.expect_code(200);
-    assert_eq!(service["spec"]["ports"][0]["nodePort"].as_i64().unwrap_or(0), 0, "{service}");
+    let service = server.get("/api/v1/namespaces/monitoring/services/grafana").await.expect_code(200);
     assert_eq!(service["spec"]["loadBalancerSourceRanges"][0], "10.0.0.0/8");
 }
 

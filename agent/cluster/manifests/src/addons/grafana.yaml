@@ -85,6 +85,4 @@ spec:
   type: LoadBalancer
   selector: {app: grafana}
   loadBalancerSourceRanges: SOURCE_RANGES
-  # Source ranges do not protect a node port. The number 0 releases the node port of an earlier version.
-  allocateLoadBalancerNodePorts: false
-  ports: [{name: http, port: 3000, targetPort: http, nodePort: 0}]
+  ports: [{name: http, port: 3000, targetPort: http}]
