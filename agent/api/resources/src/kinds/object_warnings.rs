@@ -13,8 +13,7 @@ use super::persistent_volume_claim::has_unsupported_data_source;
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
-use crate::rules::storage::PROVISIONED_BY_ANNOTATION;
-use crate::rules::storage::STORAGE_CLASS_ANNOTATION;
+use crate::rules::storage::{PROVISIONED_BY_ANNOTATION, STORAGE_CLASS_ANNOTATION};
 use crate::validation::formats::unrecognized_formats;
 use crate::validation::names;
 
