@@ -15,7 +15,7 @@ use crate::object::ObjectId;
 use crate::source::ManifestSource;
 
 /// The addresses that no machine on the internet can have, as in `home_network::is_local_address`.
-const LOCAL_NETWORKS: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 169.254.0.0/16 127.0.0.0/8 fc00::/7 fe80::/10 ::1/128";
+const LOCAL_NETWORKS: &str = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,169.254.0.0/16,127.0.0.0/8,fc00::/7,fe80::/10,::1/128";
 
 /// What the manifests of add-ons need from the agent's configuration.
 #[derive(Clone, Copy, Debug)]
@@ -169,11 +169,11 @@ impl Addon {
                 && text.contains(PLACEHOLDER)
             {
                 let spec = cluster_settings::read_settings(client).await?;
-                let mut ranges = Vec::from_iter(LOCAL_NETWORKS.split(' ').map(str::to_owned));
+                let mut ranges = vec![LOCAL_NETWORKS.to_owned()];
                 ranges.extend(spec.home_networks().iter().map(ToString::to_string));
                 *text = text
                     .replace(PLACEHOLDER, &spec.allows_anonymous().to_string())
-                    .replace("SOURCE_RANGES", &serde_json::Value::from(ranges).to_string());
+                    .replace("SOURCE_RANGES", &ranges.join(","));
             }
         }
         Ok(files)

@@ -259,7 +259,10 @@ async fn grafana_answers_only_private_addresses() {
     let addon = Addon::find("monitoring").unwrap();
     addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
     let service = server.get("/api/v1/namespaces/monitoring/services/grafana").await.expect_code(200);
-    assert_eq!(service["spec"]["loadBalancerSourceRanges"][0], "10.0.0.0/8");
+    let ranges =
+        &service["metadata"]["annotations"]["service.beta.kubernetes.io/load-balancer-source-ranges"];
+    assert!(ranges.as_str().unwrap().starts_with("10.0.0.0/8,"), "{ranges}");
+    assert!(service["spec"]["loadBalancerSourceRanges"].is_null(), "an owner's own ranges would be replaced");
 }
 
 #[tokio::test]

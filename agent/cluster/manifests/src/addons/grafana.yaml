@@ -80,9 +80,12 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: grafana, namespace: monitoring}
+metadata:
+  name: grafana
+  namespace: monitoring
+  # The field loadBalancerSourceRanges overrides this annotation, and is left to the owner.
+  annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: "SOURCE_RANGES"}
 spec:
   type: LoadBalancer
   selector: {app: grafana}
-  loadBalancerSourceRanges: SOURCE_RANGES
   ports: [{name: http, port: 3000, targetPort: http}]
