@@ -159,7 +159,7 @@ spec: {ingressClassName: traefik, tls: [{hosts: [a.example]}], rules: [{host: a.
 ";
     assert_expected_findings(&format!("{ingress}# expect Warning Ingress a: self-signed")).await;
     let config = "---
-# expect Warning HelmChartConfig traefik: has no effect
+# expect Warning HelmChartConfig traefik: is not applied
 # expect Warning HelmChartConfig traefik: default-certificate=kube-system/wildcard`
 # expect Unknown IngressClass bramble: the Secret kube-system/wildcard does not exist
 apiVersion: helm.cattle.io/v1

@@ -73,7 +73,7 @@ fn report_values(
         }
     }
     if !is_installed {
-        let message = "has no effect, because Bramble serves the routes without Traefik".to_owned();
+        let message = "is not applied, because Bramble has no Traefik. Its access rules would make all sites answer 503".to_owned();
         findings.add(FindingStatus::Warning, input, message, "leave it out, and follow its other findings");
     }
     if !is_installed && !array_at(source, "/valuesSecrets").is_empty() {

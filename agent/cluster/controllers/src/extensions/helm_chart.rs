@@ -155,8 +155,8 @@ fn describe_unused_traefik_values(namespace: &str) -> ObjectFault {
     );
     let removal = "Then delete the HelmChartConfig, also from your manifests";
     let remedy = Remedy::new().advise(advice).correct_object(removal, CONFIG_KIND, namespace, TRAEFIK_CHART);
-    let explanation = "The HelmChartConfig traefik has no effect, because no HelmChart installs Traefik.";
-    let detail = "Default middlewares and source ranges in its values do not protect your sites.";
+    let explanation = "The HelmChartConfig traefik is not applied, because no HelmChart installs Traefik.";
+    let detail = "While its values have middlewares or source ranges that you have not replaced, all sites answer 503.";
     fault
         .with_explanation(explanation)
         .with_remedy(remedy)

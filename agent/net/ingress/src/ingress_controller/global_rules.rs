@@ -26,6 +26,8 @@ const NGINX_KEYS: &str = "allowlist-source-range whitelist-source-range denylist
     block-referers block-user-agents global-auth-url location-snippet server-snippet";
 /// Parts of the names of Traefik's values, flags and variables that can refuse clients, in lower case.
 const TRAEFIK_NAMES: [&str; 4] = ["middlewares", "sourceranges", "source-ranges", "clientauth"];
+/// These values protect only Traefik's own dashboard and metrics.
+const TRAEFIK_OWN_PAGES: [&str; 2] = ["ingressRoute", "metrics"];
 
 /// Keeps the annotation up to date, forever. Only the controllers' own namespaces count, because the editor of any other
 /// namespace could stop all sites.
@@ -89,7 +91,9 @@ fn contains_rule(value: &Value, is_below_rule: bool) -> bool {
     let is_rule =
         |text: &str| is_below_rule || TRAEFIK_NAMES.iter().any(|name| text.to_lowercase().contains(name));
     match value {
-        Value::Object(fields) => fields.iter().any(|(name, field)| contains_rule(field, is_rule(name))),
+        Value::Object(fields) => fields.iter().any(|(name, field)| {
+            !TRAEFIK_OWN_PAGES.contains(&name.as_str()) && contains_rule(field, is_rule(name))
+        }),
         Value::Array(items) => items.iter().any(|item| contains_rule(item, is_below_rule)),
         Value::String(text) => !text.is_empty() && is_rule(text),
         _ => false,
@@ -123,6 +127,7 @@ mod tests {
             ("tlsOptions: {default: {clientAuth: {secretNames: [ca]}}}", true),
             ("ports: [", true),
             ("ports: {websecure: {middlewares: []}} # middlewares: [a]", false),
+            ("ingressRoute: {dashboard: {middlewares: [{name: login}]}}", false),
             ("logs: {access: {enabled: true}}", false),
             ("", false),
         ] {
