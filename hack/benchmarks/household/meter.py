@@ -17,6 +17,8 @@ IDLE_SECONDS = 30
 MEMORY_SAMPLE_SECONDS = 0.02
 # Controllers collect changes for up to a second before they act.
 QUIET_SECONDS = 1.5
+# In a large cluster, the certificates of new sites are issued after a pause of up to five seconds.
+CERTIFICATE_DELAY_SECONDS = 5.5
 MAX_SETTLING_SECONDS = 60
 # The nodes are quiet below twice their idle processor time plus this share of a core.
 QUIET_MARGIN = 0.03
@@ -90,6 +92,7 @@ class CostMeter:
     def __init__(self, nodes: range) -> None:
         self.nodes = nodes
         self.last_requests: dict[str, float] = {}
+        self.site_writes = 0.0
         self.idle_second = Cost(1, 0, 0, 0, 0)
         # The cluster is quiet when one sample is no longer clearly cheaper than the sample before it.
         sample = self.measure_idle_second()
@@ -108,6 +111,11 @@ class CostMeter:
         return sum(map(read_cpu_seconds, self.nodes))
 
     def wait_until_quiet(self) -> None:
+        requests = read_request_counts()
+        site_writes = sum(count for labels, count in requests.items() if re.search('"ingresses".*verb="(POST|PATCH)"', labels))
+        if site_writes != self.site_writes:
+            self.site_writes = site_writes
+            time.sleep(CERTIFICATE_DELAY_SECONDS)
         deadline = time.monotonic() + MAX_SETTLING_SECONDS
         while time.monotonic() < deadline:
             before = self.total_cpu_seconds()
@@ -127,13 +135,14 @@ class CostMeter:
             cpu_seconds, observed_seconds = self.total_cpu_seconds() - cpu_before, time.monotonic() - started_at
         written += sum(map(read_written_bytes, self.nodes)) - written_before
         self.last_requests = count_new_requests(requests_before, read_request_counts())
+        # Each earlier reading of the counters is a request too.
+        own_requests = 2 if waits_until_quiet else 1
         idle = Cost(*(value * observed_seconds for value in self.idle_second))
         return Cost(
             seconds=seconds,
             cpu_ms=max(1000 * cpu_seconds - idle.cpu_ms, 0),
             memory_mib=memory.growth,
-            # The first reading of the counters is a request too.
-            requests=max(round(sum(self.last_requests.values()) - 1 - idle.requests), 0),
+            requests=max(round(sum(self.last_requests.values()) - own_requests - idle.requests), 0),
             # An idle cluster writes only hourly. Subtracting a write that fell into the idle sample would hide real writes.
             written_kib=max(round(written / 1024), 0),
         )
