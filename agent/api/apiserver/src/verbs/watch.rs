@@ -56,7 +56,11 @@ impl ResourceVerbs {
     ) -> Result<ObjectWatch> {
         let kind = &target.kind;
         let kv = self.storage.store_for_kind(kind);
-        let prefix = storage_prefix(kind, target.namespace.as_deref());
+        let mut prefix = storage_prefix(kind, target.namespace.as_deref());
+        // Nodes watch each Secret by its name. Each of these watches would otherwise decrypt all changes in the namespace.
+        if target.namespace.is_some() || !kind.namespaced {
+            prefix.extend(selection.required_name());
+        }
         let current = kv.revision();
         let expired_error =
             |revision: Revision| Status::expired(format!("too old resource version: {revision} ({current})"));

@@ -1,4 +1,4 @@
-//! Tests of the bookmark that a client requests to learn that its watch is current.
+//! Tests of watches of one object, and of the bookmark that a client requests to learn that its watch is current.
 
 use super::*;
 
@@ -25,4 +25,20 @@ async fn requested_bookmark_follows_all_earlier_changes() {
         .await
         .expect_code(200);
     assert_eq!(watch.next_event().await.unwrap()["type"], "MODIFIED");
+}
+
+#[tokio::test]
+async fn watch_of_one_name_queues_no_changes_of_other_objects() {
+    let server = TestApiServer::new().await;
+    let mut watch =
+        server.watch(&format!("{CONFIG_MAPS_PATH}?watch=true&fieldSelector=metadata.name%3Ddb")).await;
+    // The store ends a watch with more than 4 MiB of unread events.
+    for number in 0..6 {
+        let other = config_map_manifest(&format!("other-{number}"), &"x".repeat(900_000));
+        server.create_object(CONFIG_MAPS_PATH, other).await;
+    }
+    for name in ["db-tls", "db"] {
+        server.create_object(CONFIG_MAPS_PATH, config_map_manifest(name, "1")).await;
+    }
+    assert_eq!(watch.next_event().await.unwrap()["object"]["metadata"]["name"], "db");
 }
