@@ -85,10 +85,10 @@ pub(super) fn check_hosts_of_editors(
                 rules.iter().any(|rule| rule_allows(rule, &request))
             })
         };
-        let host = list_hosts(storage, other, is_editable).into_iter().find(|host| {
+        let host = list_hosts(storage, NamespaceSelection::Only(other), is_editable).into_iter().find(|host| {
             uses.iter().any(|used| used.host == *host)
                 && !is_given(&storage.get_object("", "namespaces", "", other).unwrap_or_default(), host)
-                && !list_hosts(storage, namespace, has_hosts).contains(host)
+                && !list_hosts(storage, NamespaceSelection::Only(namespace), has_hosts).contains(host)
         })?;
         Some(format!(
             "the namespace {other} already uses the host {host}, and its editors could take the visitors of this site. Choose \
@@ -104,42 +104,43 @@ fn is_given(namespace: &Value, host: &str) -> bool {
     given.split([',', ' ', '\n']).any(|pattern| covers(pattern, host))
 }
 
-/// Returns the hosts of one namespace, without rules for all hosts. `is_listed` selects kinds by group and plural.
+#[derive(Clone, Copy)]
+enum NamespaceSelection<'a> {
+    Only(&'a str),
+    AllExcept(&'a str),
+}
+
+/// `is_listed` selects kinds by group and plural. Rules for all hosts do not count, because they only get the requests that no
+/// site takes.
 fn list_hosts(
     storage: &ObjectStorage,
-    namespace: &str,
+    namespaces: NamespaceSelection<'_>,
     is_listed: impl Fn(&str, &str) -> bool,
 ) -> BTreeSet<String> {
+    let (namespace, excluded) = match namespaces {
+        NamespaceSelection::Only(name) => (name, None),
+        NamespaceSelection::AllExcept(name) => ("", Some(name)),
+    };
     let mut hosts = BTreeSet::new();
     for (group, version, plural) in
         SITE_KINDS.into_iter().filter(|(group, _, plural)| is_listed(group, plural))
     {
         let Some(kind) = storage.find_kind(group, version, plural) else { continue };
         for object in storage.list_objects_of_kind(&kind, namespace) {
-            hosts.extend(list_uses(plural, &object).into_iter().map(|used| used.host));
-        }
-    }
-    hosts.remove(ALL_HOSTS);
-    hosts
-}
-
-/// Rules for all hosts do not count, because they only get the requests that no site takes.
-fn list_hosts_of_others(write: &LimitedWrite<'_>) -> BTreeSet<String> {
-    let is_route = write.attributes.kind.group == GATEWAY_GROUP && write.attributes.kind.plural != "gateways";
-    let mut hosts = BTreeSet::new();
-    // A Gateway itself says which namespaces may serve its hosts.
-    for (group, version, plural) in
-        SITE_KINDS.into_iter().filter(|(.., plural)| !(is_route && *plural == "gateways"))
-    {
-        let Some(kind) = write.storage.find_kind(group, version, plural) else { continue };
-        for object in write.storage.list_objects_of_kind(&kind, "") {
-            if str_at(&object, "/metadata/namespace") != write.namespace {
+            if excluded != Some(str_at(&object, "/metadata/namespace")) {
                 hosts.extend(list_uses(plural, &object).into_iter().map(|used| used.host));
             }
         }
     }
     hosts.remove(ALL_HOSTS);
     hosts
+}
+
+fn list_hosts_of_others(write: &LimitedWrite<'_>) -> BTreeSet<String> {
+    let is_route = write.attributes.kind.group == GATEWAY_GROUP && write.attributes.kind.plural != "gateways";
+    // A Gateway itself says which namespaces may serve its hosts.
+    let is_listed = |_: &str, plural: &str| !(is_route && plural == "gateways");
+    list_hosts(write.storage, NamespaceSelection::AllExcept(write.namespace), is_listed)
 }
 
 fn covers(pattern: &str, host: &str) -> bool {
