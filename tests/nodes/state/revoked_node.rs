@@ -52,8 +52,9 @@ fn certificate_of_a_revoked_node_is_refused_at_each_port() {
     let cluster = TestCluster::start("revoked", "--nodes 2 --no-enable");
     let address = cluster.node_address(1);
     cluster.run(1, "kube-config enable-master && kube-config enable-addon registry");
-    cluster
-        .run(2, &format!("kube-config enable-worker {address} --no-vote && cp -r /var/lib/bramble/pki kept"));
+    cluster.run(2, &format!("kube-config enable-worker {address} --no-vote"));
+    // The directory also has temporary files, which can vanish while `cp` runs.
+    cluster.run(2, "mkdir kept && cd /var/lib/bramble/pki && cp ca.crt node.crt node.key \"$OLDPWD/kept\"");
     cluster.wait_for_ready_node(1);
     cluster.wait_for_ready_node(2);
     std::fs::write(cluster.working_dir_on_host(2).join("client.py"), CLIENT).expect("a file of the node");
