@@ -1,6 +1,6 @@
 //! Keeps the users of a namespace away from the sites of other namespaces, and from the keys for names that are not theirs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -72,13 +72,24 @@ pub(super) fn check_hosts_of_editors(
     if !has_hosts(&attributes.kind.group, &attributes.kind.plural) || !attributes.subresource().is_empty() {
         return None;
     }
-    let (namespace, uses) = (attributes.namespace()?, list_uses(&attributes.kind.plural, attributes.object?));
-    storage.list_objects(RBAC_GROUP, "rolebindings", "").iter().find_map(|binding| {
+    let hosts_of = |object: Option<&Value>| -> BTreeSet<String> {
+        let uses = object.into_iter().flat_map(|object| list_uses(&attributes.kind.plural, object));
+        uses.map(|used| used.host).collect()
+    };
+    let added_hosts = &hosts_of(attributes.object) - &hosts_of(attributes.old_object);
+    if added_hosts.is_empty() {
+        return None;
+    }
+    let (namespace, bindings) =
+        (attributes.namespace()?, storage.list_objects(RBAC_GROUP, "rolebindings", ""));
+    let mut rules_by_namespace = BTreeMap::<&str, Vec<_>>::new();
+    for binding in &bindings {
         let other = str_at(binding, "/metadata/namespace");
-        if other == namespace {
-            return None;
+        if other != namespace {
+            rules_by_namespace.entry(other).or_default().extend(binding_rules(binding, other, storage));
         }
-        let rules = binding_rules(binding, other, storage);
+    }
+    rules_by_namespace.into_iter().find_map(|(other, rules)| {
         let is_editable = |group: &str, plural: &str| {
             ["create", "update", "patch"].into_iter().any(|verb| {
                 let request = RequestAttributes { verb, group, plural, ..RequestAttributes::default() };
@@ -86,7 +97,7 @@ pub(super) fn check_hosts_of_editors(
             })
         };
         let host = list_hosts(storage, NamespaceSelection::Only(other), is_editable).into_iter().find(|host| {
-            uses.iter().any(|used| used.host == *host)
+            added_hosts.contains(host)
                 && !is_given(&storage.get_object("", "namespaces", "", other).unwrap_or_default(), host)
                 && !list_hosts(storage, NamespaceSelection::Only(namespace), has_hosts).contains(host)
         })?;
