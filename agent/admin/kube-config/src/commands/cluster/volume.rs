@@ -6,7 +6,8 @@ mod own_data;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{
-    ClaimName, VolumeCopySummary, VolumeList, VolumeQuery, VolumeRequest, VolumeRestoreRequest, VolumeSummary,
+    AutoBackupRequest, AutoBackupResponse, ClaimName, VolumeCopySummary, VolumeList, VolumeQuery,
+    VolumeRequest, VolumeRestoreRequest, VolumeSummary,
 };
 use anyhow::Result;
 use api_client::ResourceApi;
@@ -15,7 +16,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use resources::values::time::format_human_duration;
 use sys::format_size;
 
-use crate::agent_request::{connect_as_administrator, post_to_agent};
+use crate::agent_request::{connect_as_administrator, fetch_from_agent, post_to_agent};
 use crate::commands::backup::target::read_recovery_key;
 use crate::commands::cluster::info::request_problems;
 use crate::output::confirmation::{Confirmation, confirm_destruction, confirm_overwrite};
@@ -158,11 +159,24 @@ async fn describe_copy_age(command: &VolumeSubcommand, socket: &Path) -> Option<
     let VolumeSubcommand::Recover { claim, copy_of: None, from: None, .. } = command else { return None };
     let list: VolumeList = post_to_agent(socket, &VolumeQuery::List).await.ok()?;
     let copy = list.volumes.into_iter().find(|volume| volume.claim == *claim)?.copy?;
-    Some(format!(
-        " The copy on {} is {} old.",
-        copy.node,
-        format_human_duration(copy.age_seconds?.cast_signed())
-    ))
+    let status = fetch_from_agent(socket, &AutoBackupRequest::Status).await.ok();
+    let backups =
+        status.and_then(AutoBackupResponse::into_status).into_iter().flat_map(|status| status.claims);
+    let saved_at =
+        backups.filter(|backup| backup.claim == claim.to_string()).find_map(|backup| backup.saved_at);
+    let backup_age = saved_at.map(|time| (sys::unix_now() - time).max(0));
+    Some(format_ages(claim, &copy.node, copy.age_seconds?.cast_signed(), backup_age))
+}
+
+/// The ages are in seconds.
+fn format_ages(claim: &ClaimName, node: &str, copy_age: i64, backup_age: Option<i64>) -> String {
+    let copy = format!(" The copy on {node} is {} old.", format_human_duration(copy_age));
+    match backup_age.filter(|age| *age < copy_age).map(format_human_duration) {
+        Some(age) => format!(
+            "{copy} The last backup is only {age} old. To continue with it, type `kube-config volume restore {claim}`."
+        ),
+        None => copy,
+    }
 }
 
 /// A claim without a volume has no data that the command could replace.
@@ -325,7 +339,11 @@ fn format_list(list: &VolumeList) -> Vec<String> {
             ]
         })));
     }
-    if !list.deleted.is_empty() || list.other_data.iter().any(|data| data.former_claim.is_some()) {
+    // After an undelete, the old copy still names its claim, which has a volume again.
+    let is_gone = |claim: &String| list.volumes.iter().all(|volume| volume.claim.to_string() != *claim);
+    if !list.deleted.is_empty()
+        || list.other_data.iter().any(|data| data.former_claim.as_ref().is_some_and(is_gone))
+    {
         let advice = "`kube-config volume undelete CLAIM` brings back the data of a deleted claim, and \
               `kube-config volume erase CLAIM` erases it.";
         lines.extend(["", advice].map(str::to_owned));
@@ -344,6 +362,8 @@ fn format_list(list: &VolumeList) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use agent_socket::OtherVolumeData;
+
     use super::*;
 
     #[test]
@@ -352,5 +372,46 @@ mod tests {
         assert_eq!(parse("db").unwrap(), "default/db");
         assert_eq!(parse("home/data-0").unwrap(), "home/data-0");
         assert!(["", "a/", "a/b/c", "../x", "a?b"].map(parse).iter().all(Option::is_none));
+    }
+
+    #[test]
+    fn recovery_names_only_a_backup_that_is_newer_than_the_copy() {
+        let format = |backup_age| format_ages(&parse_claim("db").unwrap(), "node2", 7200, backup_age);
+        assert!(format(Some(60)).ends_with("type `kube-config volume restore default/db`."));
+        assert_eq!([format(Some(7200)), format(None)], [" The copy on node2 is 120m old."; 2]);
+    }
+
+    #[test]
+    fn undelete_is_not_offered_for_a_claim_that_has_a_volume_again() {
+        let offers_undelete = |claim: &str| {
+            let volume = VolumeSummary {
+                claim: parse_claim(claim).unwrap(),
+                volume: "pvc-2".to_owned(),
+                node: "node1".to_owned(),
+                size_bytes: 1,
+                is_size_enforced: false,
+                used_bytes: None,
+                copy: None,
+                problem: None,
+            };
+            let old_copy = OtherVolumeData {
+                node: "node2".to_owned(),
+                path: "/copies/pvc-1".into(),
+                used_bytes: None,
+                claim: None,
+                warning: None,
+                former_claim: Some("default/db".to_owned()),
+                description: "copy".to_owned(),
+                commands: Vec::new(),
+            };
+            let list = VolumeList {
+                volumes: vec![volume],
+                deleted: Vec::new(),
+                other_data: vec![old_copy],
+                silent_nodes: Vec::new(),
+            };
+            format_list(&list).concat().contains("volume undelete")
+        };
+        assert_eq!(["db", "other"].map(offers_undelete), [false, true]);
     }
 }
