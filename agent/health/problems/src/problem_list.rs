@@ -12,7 +12,7 @@ use problem_ledger::{LedgerReport, MutedProblems, RecoveryEvidence};
 use crate::cluster_cache::ClusterCache;
 use crate::machines::MachineCache;
 use crate::rules::{collect_problems, is_proven_working, was_given_up};
-use crate::{ClusterProblem, ObjectKey};
+use crate::{AffectedObject, ClusterProblem, ObjectKey};
 
 /// Returns the list, and the problems that the rules find now with their details and links.
 pub fn build_problem_list(
@@ -101,17 +101,13 @@ impl RecoveryEvidence for CachedEvidence<'_> {
 /// The detail of the diagnosis is left out, because the list leaves the cluster in notifications.
 fn to_listed_problem(problem: &ClusterProblem) -> ListedProblem {
     let problem = problem.clone();
-    let objects = problem.objects.into_iter().map(|object| match object.namespace.as_str() {
-        "" => object.name,
-        namespace => format!("{namespace}/{}", object.name),
-    });
     ListedProblem {
         id: problem.id,
         key: problem.key,
         severity: problem.severity,
         headline: problem.headline,
         update_impact: problem.update_impact,
-        objects: objects.collect(),
+        objects: list_distinct_names(problem.objects),
         affected_objects: problem.affected.into_iter().map(Into::into).collect(),
         endangered_claims: problem.diagnosis.endangered_claims,
         explanation: problem.diagnosis.explanation,
@@ -122,5 +118,29 @@ fn to_listed_problem(problem: &ClusterProblem) -> ListedProblem {
         merged_ids: problem.merged_ids,
         reporting_nodes: problem.reporting_nodes.into_iter().collect(),
         ..ListedProblem::default()
+    }
+}
+
+/// A Deployment, its Service and its claim often have one name.
+fn list_distinct_names(objects: Vec<AffectedObject>) -> Vec<String> {
+    let mut names = Vec::new();
+    for AffectedObject { namespace, name, .. } in objects {
+        let name = if namespace.is_empty() { name } else { format!("{namespace}/{name}") };
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_of_one_name_are_named_once() {
+        let objects = [("Deployment", "default", "shop"), ("Node", "", "a"), ("Service", "default", "shop")]
+            .map(|(kind, namespace, name)| ObjectKey::new(kind, namespace, name).into());
+        assert_eq!(list_distinct_names(objects.into()), ["default/shop", "a"]);
     }
 }
