@@ -11,7 +11,12 @@ pub(crate) struct StaticPodAddresses {
     path: PathBuf,
     /// The content of the file when the agent started, by pod UID.
     pub previous: BTreeMap<String, Ipv4Addr>,
-    attached: Mutex<BTreeMap<String, Ipv4Addr>>,
+    current: Mutex<CurrentAddresses>,
+}
+
+struct CurrentAddresses {
+    attached: BTreeMap<String, Ipv4Addr>,
+    saved: BTreeMap<String, Ipv4Addr>,
 }
 
 impl StaticPodAddresses {
@@ -19,24 +24,33 @@ impl StaticPodAddresses {
     pub async fn load(data_directory: &Path) -> Self {
         let path = data_directory.join("static-pod-addresses.json");
         sys::run_blocking(move || {
-            let previous = state_file::load_json(&path).ok().flatten().unwrap_or_default();
-            Self { path, previous, attached: Mutex::default() }
+            let previous: BTreeMap<_, _> = state_file::load_json(&path).ok().flatten().unwrap_or_default();
+            let current = Mutex::new(CurrentAddresses { attached: BTreeMap::new(), saved: previous.clone() });
+            Self { path, previous, current }
         })
         .await
     }
 
+    /// A known address is not saved again. After a boot, the file would lose the addresses of the pods that start later.
     pub async fn save(&self, pod_uid: &str, address: Ipv4Addr) {
-        let mut attached = self.attached.lock().await;
-        attached.insert(pod_uid.to_owned(), address);
-        let (path, addresses) = (self.path.clone(), attached.clone());
-        if let Err(error) = sys::run_blocking(move || state_file::save_json(&path, &addresses, 0o600)).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot save addresses of static pods");
+        let mut current = self.current.lock().await;
+        current.attached.insert(pod_uid.to_owned(), address);
+        if current.saved.get(pod_uid) == Some(&address) {
+            return;
+        }
+        let (path, addresses) = (self.path.clone(), current.attached.clone());
+        match sys::run_blocking(move || state_file::save_json(&path, &addresses, 0o600)).await {
+            Ok(()) => current.saved = current.attached.clone(),
+            Err(error) => tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "cannot save addresses of static pods"
+            ),
         }
     }
 
     /// The file keeps the address until the next save, because a shutdown also detaches pods.
     pub async fn release(&self, pod_uid: &str) {
-        self.attached.lock().await.remove(pod_uid);
+        self.current.lock().await.attached.remove(pod_uid);
     }
 }
 
@@ -56,6 +70,9 @@ mod tests {
         addresses.save("new", address(242)).await;
         addresses.release("dns").await;
         let expected = BTreeMap::from([("dns".to_owned(), address(240)), ("new".to_owned(), address(242))]);
+        let after_boot = StaticPodAddresses::load(directory.path()).await;
+        assert_eq!(after_boot.previous, expected);
+        after_boot.save("dns", address(240)).await;
         assert_eq!(StaticPodAddresses::load(directory.path()).await.previous, expected);
     }
 }
