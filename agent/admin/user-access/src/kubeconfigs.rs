@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use kube_core::params::DeleteParams;
 use problem_kinds::{ObjectFault, ProblemKind, Remedy, RemedyCommand, UpdateImpact};
+use resources::rules::KUBECONFIG_USER_PREFIX;
 use resources::str_at;
 use resources::validation::names::validate_dns_label;
 use serde::Serialize;
@@ -85,7 +86,7 @@ impl NamedKubeconfig {
             _ => {}
         }
         Ok(Self {
-            user: format!("kubeconfig:{name}:{suffix}"),
+            user: format!("{KUBECONFIG_USER_PREFIX}{name}:{suffix}"),
             name,
             role,
             namespaces: namespaces.to_vec(),

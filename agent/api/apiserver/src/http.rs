@@ -49,6 +49,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use metrics::{ApiServerMetrics, TerminatedRequest};
 use openapi::OpenApiDocuments;
 use request_options::{read_deadline, run_until};
+use resources::rules::KUBECONFIG_USER_PREFIX;
 use route::Route;
 use serde_json::json;
 use std::pin::pin;
@@ -82,7 +83,7 @@ impl RequestHandler {
         let everything =
             RequestAttributes { verb: "*", group: "*", plural: "*", ..RequestAttributes::default() };
         user.is_in_group(MASTERS_GROUP)
-            || (user.name.starts_with("kubeconfig:")
+            || (user.name.starts_with(KUBECONFIG_USER_PREFIX)
                 && matches!(authorize(user, &everything, &*self.storage), AuthorizationDecision::Allow(_)))
     }
 

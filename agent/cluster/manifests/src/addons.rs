@@ -162,18 +162,19 @@ impl Addon {
         client: &ApiClient,
         settings: AddonSettings,
     ) -> Result<Vec<ManifestFile>, ApiError> {
-        const PLACEHOLDER: &str = "ALLOWS_ANONYMOUS";
+        const ALLOWS_ANONYMOUS: &str = "ALLOWS_ANONYMOUS";
+        const SOURCE_RANGES: &str = "SOURCE_RANGES";
         let mut files = (self.manifests)(settings);
         for file in &mut files {
             if let FileContent::Text(text) = &mut file.content
-                && text.contains(PLACEHOLDER)
+                && (text.contains(ALLOWS_ANONYMOUS) || text.contains(SOURCE_RANGES))
             {
                 let spec = cluster_settings::read_settings(client).await?;
                 let mut ranges = vec![LOCAL_NETWORKS.to_owned()];
                 ranges.extend(spec.home_networks().iter().map(ToString::to_string));
                 *text = text
-                    .replace(PLACEHOLDER, &spec.allows_anonymous().to_string())
-                    .replace("SOURCE_RANGES", &ranges.join(","));
+                    .replace(ALLOWS_ANONYMOUS, &spec.allows_anonymous().to_string())
+                    .replace(SOURCE_RANGES, &ranges.join(","));
             }
         }
         Ok(files)

@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::Result;
 use cluster::backup::{Manifest, StateBackup};
 use cluster::node_files::NodeFiles;
+use resources::rules::KUBECONFIG_USER_PREFIX;
 use serde_json::Value;
 use store::{KeyspaceSnapshot, KvRecord};
 
@@ -16,8 +17,6 @@ use crate::recovery::ended_cluster;
 
 const RBAC_KEY_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
 const NAMESPACE_KEY_PREFIX: &str = "/registry/core/namespaces/";
-/// The bindings of a kubeconfig have the name of its user, which is never used again.
-const USER_PREFIX: &str = "kubeconfig:";
 
 /// Removes the bindings of revoked kubeconfigs from the backup, and returns the users of these kubeconfigs. Blocks.
 pub fn remove_revoked_kubeconfigs(backup: &mut StateBackup, data_dir: &Path) -> Result<BTreeSet<String>> {
@@ -30,10 +29,12 @@ pub fn remove_revoked_kubeconfigs(backup: &mut StateBackup, data_dir: &Path) -> 
             revoked_users.extend(find_revoked_users(&snapshot.records, &later_state.records));
         }
     }
-    snapshot
-        .records
-        .retain(|record| parse_binding(record).is_none_or(|(_, user)| !revoked_users.contains(user)));
-    backup.state = snapshot.encode();
+    if !revoked_users.is_empty() {
+        snapshot
+            .records
+            .retain(|record| parse_binding(record).is_none_or(|(_, user)| !revoked_users.contains(user)));
+        backup.state = snapshot.encode();
+    }
     Ok(revoked_users)
 }
 
@@ -73,14 +74,14 @@ fn has_namespace_of_binding(records: &[KvRecord], namespace: &str, binding: &KvR
     })
 }
 
-/// Returns the namespace and the user, if the record is a binding of a kubeconfig.
+/// Returns the namespace and the user, if the record is a binding of a kubeconfig. No user name is used twice.
 fn parse_binding(record: &KvRecord) -> Option<(Option<&str>, &str)> {
     let (namespace, user) = match record.key.strip_prefix(RBAC_KEY_PREFIX)?.split_once('/')? {
         ("clusterrolebindings", user) => (None, user),
         ("rolebindings", path) => path.split_once('/').map(|(namespace, user)| (Some(namespace), user))?,
         _ => return None,
     };
-    user.starts_with(USER_PREFIX).then_some((namespace, user))
+    user.starts_with(KUBECONFIG_USER_PREFIX).then_some((namespace, user))
 }
 
 #[cfg(test)]

@@ -175,11 +175,8 @@ impl ResourceVerbs {
             .map(|token| token.revision)
             .filter(|revision| *revision > 0)
             .or(exact_revision);
-        let required_name = selection.required_name();
-        match required_name {
-            Some(name)
-                if list_revision.is_none() && (target.namespace.is_some() || !target.kind.namespaced) =>
-            {
+        match selection.name_of_only_object(target) {
+            Some(name) if list_revision.is_none() => {
                 let revision = kv.revision();
                 let mut records: Vec<KvRecord> = kv.get(&format!("{prefix}{name}")).into_iter().collect();
                 self.storage.convert_records(&target.kind, &mut records).await?;

@@ -7,7 +7,7 @@ use resources::selectors::label_selector::Selector;
 use resources::{KindDescriptor, value_at};
 use store::KvRecord;
 
-use crate::request::QueryParams;
+use crate::request::{QueryParams, ResourceTarget};
 use crate::status::{Result, Status};
 use crate::storage::{decode_record, is_stored_as_served, json_string_finder};
 
@@ -52,6 +52,11 @@ impl SelectionPredicate {
     /// Returns the name that the field selector requires, if any.
     pub fn required_name(&self) -> Option<String> {
         self.fields.required_field_value("metadata.name").map(str::to_owned)
+    }
+
+    /// Returns the required name if it identifies one object. Across namespaces, several objects can have the name.
+    pub fn name_of_only_object(&self, target: &ResourceTarget) -> Option<String> {
+        self.required_name().filter(|_| target.namespace.is_some() || !target.kind.namespaced)
     }
 
     /// Returns the value that the field selector requires of a field such as `spec.nodeName`, if any.

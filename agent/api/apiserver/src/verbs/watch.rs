@@ -58,9 +58,7 @@ impl ResourceVerbs {
         let kv = self.storage.store_for_kind(kind);
         let mut prefix = storage_prefix(kind, target.namespace.as_deref());
         // Nodes watch each Secret by its name. Each of these watches would otherwise decrypt all changes in the namespace.
-        if target.namespace.is_some() || !kind.namespaced {
-            prefix.extend(selection.required_name());
-        }
+        prefix.extend(selection.name_of_only_object(target));
         let current = kv.revision();
         let expired_error =
             |revision: Revision| Status::expired(format!("too old resource version: {revision} ({current})"));

@@ -20,3 +20,5 @@ pub(crate) mod webhook_client_config;
 
 /// The reason of the event that outlasts a failed Job with a TTL, so that the list of problems can still name the Job.
 pub const FAILED_JOB_EXPIRED_REASON: &str = "FailedJobExpired";
+/// Begins the user name of each kubeconfig that `kube-config` prints. The kubeconfig's bindings have the same name.
+pub const KUBECONFIG_USER_PREFIX: &str = "kubeconfig:";

@@ -11,8 +11,8 @@ use card_settings::{
 };
 
 use super::{
-    SETTINGS_FILE, apply, imager, parse_settings, parse_settings_with_secrets, read_state_file,
-    report_problem,
+    SETTINGS_FILE, apply, format_problems, imager, parse_settings, parse_settings_with_secrets,
+    read_state_file, report_problem,
 };
 use crate::host::files::{STATE_DIRECTORY, replace_file};
 
@@ -60,8 +60,9 @@ pub fn report_mistakes(boot: &Path, root: &Path, text: &str, problems: &str) -> 
 }
 
 /// Like [`report_mistakes`], for a file that is not valid TOML.
-pub fn report_syntax_errors(boot: &Path, root: &Path, text: &str, problems: &str) -> anyhow::Error {
-    let note = match move_secrets_of_invalid_file(boot, root, text) {
+pub fn report_syntax_errors(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> anyhow::Error {
+    let problems = format_problems(SETTINGS_FILE, parsed);
+    let note = match move_secrets_of_invalid_file(boot, root, text, parsed) {
         Ok(()) => "The node has removed the passwords and secrets from the file. It keeps each secret that is now \"\" \
                    for the corrected file. Type a secret again if its key has no value."
             .to_owned(),
@@ -93,8 +94,8 @@ fn move_secrets(boot: &Path, root: &Path, text: &str) -> Result<()> {
 }
 
 /// Keeps the secrets of the valid lines for the corrected file, and erases the other secrets.
-fn move_secrets_of_invalid_file(boot: &Path, root: &Path, text: &str) -> Result<()> {
-    let valid_text = blank_invalid_lines(text, &parse_settings(text, root).problems).unwrap_or_default();
+fn move_secrets_of_invalid_file(boot: &Path, root: &Path, text: &str, parsed: &ParsedSettings) -> Result<()> {
+    let valid_text = blank_invalid_lines(text, &parsed.problems).unwrap_or_default();
     let typed = parse_settings(&valid_text, root);
     if !typed.secret_values.is_empty() {
         add_pending_secrets(root, typed.secret_values)?;

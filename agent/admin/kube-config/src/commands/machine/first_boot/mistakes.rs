@@ -24,11 +24,11 @@ pub fn handle_mistakes(boot: &Path, root: &Path, text: &str, parsed: &ParsedSett
         root,
         lines.map(|problem| format!("Line {} of {SETTINGS_FILE}: {}", problem.line, problem.public_text)),
     );
-    let problems = format_problems(SETTINGS_FILE, parsed);
     // A problem without a field is a syntax error, after which the meaning of other lines is uncertain.
     if parsed.problems.iter().any(|problem| problem.field.is_empty()) {
-        return card_secrets::report_syntax_errors(boot, root, text, &problems);
+        return card_secrets::report_syntax_errors(boot, root, text, parsed);
     }
+    let problems = format_problems(SETTINGS_FILE, parsed);
     let outcome = match apply_valid_settings(boot, root, text, parsed) {
         Ok(()) => "Only the valid hostname, SSH keys, Wi-Fi and network settings were applied.".to_owned(),
         Err(error) => format!("The valid settings cannot be applied: {error:#}"),
