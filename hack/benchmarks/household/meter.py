@@ -17,8 +17,8 @@ IDLE_SECONDS = 30
 MEMORY_SAMPLE_SECONDS = 0.02
 # Controllers collect changes for up to a second before they act.
 QUIET_SECONDS = 1.5
-# In a large cluster, the certificates of new sites are issued after a pause of up to five seconds.
-CERTIFICATE_DELAY_SECONDS = 5.5
+# In a large cluster, the controllers of sites and certificates pause for up to five seconds before each pass.
+PASS_DELAY_SECONDS = 5.5
 MAX_SETTLING_SECONDS = 60
 # The nodes are quiet below twice their idle processor time plus this share of a core.
 QUIET_MARGIN = 0.03
@@ -74,6 +74,16 @@ def count_new_requests(before: dict[str, float], after: dict[str, float]) -> dic
     return after if has_restarted else {labels: count - before.get(labels, 0) for labels, count in after.items()}
 
 
+def has_site_without_certificate() -> bool:
+    """Sends two requests."""
+    client = lab.ApiClient()
+    ingresses = client.request("GET", "/apis/networking.k8s.io/v1/ingresses")["items"]
+    secrets = client.request("GET", "/api/v1/secrets?fieldSelector=type=kubernetes.io/tls")["items"]
+    present = {(secret["metadata"]["namespace"], secret["metadata"]["name"]) for secret in secrets}
+    wanted = {(site["metadata"]["namespace"], tls["secretName"]) for site in ingresses for tls in site["spec"].get("tls", [])}
+    return not wanted <= present
+
+
 class MemorySampler(Sampler):
     """Finds the largest growth of the anonymous memory of one node."""
 
@@ -93,6 +103,7 @@ class CostMeter:
         self.nodes = nodes
         self.last_requests: dict[str, float] = {}
         self.site_writes = 0.0
+        self.own_requests = 0
         self.idle_second = Cost(1, 0, 0, 0, 0)
         # The cluster is quiet when one sample is no longer clearly cheaper than the sample before it.
         sample = self.measure_idle_second()
@@ -110,12 +121,22 @@ class CostMeter:
     def total_cpu_seconds(self) -> float:
         return sum(map(read_cpu_seconds, self.nodes))
 
+    def wait_for_certificates(self) -> None:
+        """The nodes are quiet during the pauses, so the certificates would otherwise count for the next command."""
+        deadline = time.monotonic() + MAX_SETTLING_SECONDS
+        is_waiting = True
+        while is_waiting:
+            is_waiting = has_site_without_certificate() and time.monotonic() < deadline
+            self.own_requests += 2
+            time.sleep(PASS_DELAY_SECONDS)
+
     def wait_until_quiet(self) -> None:
+        self.own_requests += 1
         requests = read_request_counts()
         site_writes = sum(count for labels, count in requests.items() if re.search('"ingresses".*verb="(POST|PATCH)"', labels))
         if site_writes != self.site_writes:
             self.site_writes = site_writes
-            time.sleep(CERTIFICATE_DELAY_SECONDS)
+            self.wait_for_certificates()
         deadline = time.monotonic() + MAX_SETTLING_SECONDS
         while time.monotonic() < deadline:
             before = self.total_cpu_seconds()
@@ -126,6 +147,8 @@ class CostMeter:
     def measure(self, run: Callable[[], int], waits_until_quiet: bool) -> Cost:
         """`run` returns the bytes that the command itself has written."""
         requests_before, written_before = read_request_counts(), sum(map(read_written_bytes, self.nodes))
+        # Each reading of the counters is a request too.
+        self.own_requests = 1
         with MemorySampler(self.nodes) as memory:
             cpu_before, started_at = self.total_cpu_seconds(), time.monotonic()
             written = run()
@@ -135,14 +158,12 @@ class CostMeter:
             cpu_seconds, observed_seconds = self.total_cpu_seconds() - cpu_before, time.monotonic() - started_at
         written += sum(map(read_written_bytes, self.nodes)) - written_before
         self.last_requests = count_new_requests(requests_before, read_request_counts())
-        # Each earlier reading of the counters is a request too.
-        own_requests = 2 if waits_until_quiet else 1
         idle = Cost(*(value * observed_seconds for value in self.idle_second))
         return Cost(
             seconds=seconds,
             cpu_ms=max(1000 * cpu_seconds - idle.cpu_ms, 0),
             memory_mib=memory.growth,
-            requests=max(round(sum(self.last_requests.values()) - own_requests - idle.requests), 0),
+            requests=max(round(sum(self.last_requests.values()) - self.own_requests - idle.requests), 0),
             # An idle cluster writes only hourly. Subtracting a write that fell into the idle sample would hide real writes.
             written_kib=max(round(written / 1024), 0),
         )
