@@ -189,6 +189,14 @@ impl<'a> DrillRun<'a> {
     pub fn assert_problems_stay(&mut self) {
         let end = Instant::now() + OBSERVATION_TIME / CLOCK_SPEED;
         self.wait_until("the problems are still listed", |drill, problems| {
+            // If the owner cordons a lost node, the lack of a spare voter is sent as no longer urgent.
+            let is_lessened = |problem: &&ListedProblem| {
+                problem.key.reason == ProblemKind::NoSpareVoter.reason()
+                    && problem.severity == ProblemSeverity::Advice
+            };
+            for problem in problems.iter().filter(is_lessened) {
+                drill.announced.remove(&problem.id);
+            }
             drill.assert_sent_after_beginning(&[]);
             Instant::now() > end && !problems.is_empty()
         });
