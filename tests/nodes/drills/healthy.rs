@@ -145,20 +145,18 @@ fn healthy_situations_send_nothing() {
         "healthy/worker/PodsFail",
         "Job/healthy/import/PodsFail",
     ];
-    let mut imported_files = 0..14;
+    // An import fills half of the disk. It runs beside the slow visits, because a period without growth ends the trend.
+    let import = "for n in $(seq 100); do fallocate -l 10M /var/import-$n; sleep 0.6; done";
+    cluster.run(2, &format!("setsid sh -c '{import}' >/dev/null 2>&1 &"));
     cluster.wait_until_ok("the advice is listed, and the sites answer", |_| {
-        // An import fills a third of the disk.
-        if let Some(number) = imported_files.next() {
-            cluster.run(2, &format!("fallocate -l 50M /var/import-{number}"));
-        }
         let problems = cluster.read_problems()?.problems;
         let advice =
             Vec::from_iter(problems.iter().filter(|problem| problem.severity == ProblemSeverity::Advice));
         awaited_ids.retain(|id| !advice.iter().any(|problem| problem.id.ends_with(id)));
         visit_sites(&cluster)?;
-        let is_done = awaited_ids.is_empty() && imported_files.is_empty();
-        is_done.then_some(()).ok_or_else(|| format!("{awaited_ids:?} in {problems:#?}"))
+        awaited_ids.is_empty().then_some(()).ok_or_else(|| format!("{awaited_ids:?} in {problems:#?}"))
     });
+    cluster.wait_for_success(2, "test -e /var/import-100");
     drill.run("kubectl rollout status deployment slow --timeout=180s");
 
     // The disk for backups is only connected on Sundays. A message about the others would arrive before this one.
