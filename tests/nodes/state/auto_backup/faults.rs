@@ -158,7 +158,9 @@ fn failures_are_problems_until_a_backup_succeeds() {
     cluster.run(1, CHECK);
     cluster.wait_for_success(2, "kube-config info | grep 'has been repaired'");
     cluster.run(1, "kube-config auto-backup disable --yes");
-    cluster.wait_for_success(1, "! kube-config info | grep -i backup");
+    // Only the risk of a volume without backups remains.
+    let backup_problems = r"kube-config info | grep -iE 'has been repaired|^\* .*backup'";
+    cluster.wait_for_success(1, &format!("! {backup_problems} | grep -v 'has no copy and no backup'"));
 }
 
 /// Makes the restic of the tests fail where it skips a snapshot, as restic does since its commit 62991338e.
