@@ -194,7 +194,8 @@ impl<'a> DrillRun<'a> {
                 problem.key.reason == ProblemKind::NoSpareVoter.reason()
                     && problem.severity == ProblemSeverity::Advice
             };
-            for problem in problems.iter().filter(is_lessened) {
+            let all_problems = drill.cluster.read_problems().unwrap_or_default().problems;
+            for problem in all_problems.iter().filter(is_lessened) {
                 drill.announced.remove(&problem.id);
             }
             drill.assert_sent_after_beginning(&[]);
