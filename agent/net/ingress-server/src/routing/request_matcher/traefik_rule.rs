@@ -101,6 +101,15 @@ impl RuleExpression {
         }
     }
 
+    /// Returns the hosts that the rule names without a negation, even if other hosts can match too.
+    pub fn mentioned_hosts(&self) -> Vec<&str> {
+        match self {
+            Self::Host(host) => vec![host],
+            Self::All(parts) | Self::Any(parts) => parts.iter().flat_map(Self::mentioned_hosts).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Whether any request for a host can match.
     pub fn may_match_host(&self, host: &str) -> bool {
         self.evaluate(&|condition| condition.compare_host(host)) != Some(false)

@@ -257,8 +257,12 @@ impl IngressRouteTranslation<'_> {
         let (text, rule) = parse_rule_of_route(self.object, route);
         let named_hosts = rule.expression.hosts();
         let has_hosts = named_hosts.is_some();
-        let mut hosts: Vec<String> =
-            named_hosts.unwrap_or_else(|| [""].into()).into_iter().map(str::to_owned).collect();
+        let mut hosts = named_hosts.unwrap_or_else(|| [""].into());
+        // The TLSOption of "Host(`a`) || Path(`/b`)" has to protect all routes of the host `a`, as it does in Traefik.
+        if self.tls_option.is_some() {
+            hosts.extend(rule.expression.mentioned_hosts());
+        }
+        let mut hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
         hosts.retain(|host| !self.is_left_to_traefik || builder.hosts.has_ingress_for(host));
         if self.is_left_to_traefik && hosts.is_empty() {
             return hosts;

@@ -105,6 +105,30 @@ async fn client_certificate_of_a_host_also_covers_routes_for_all_hosts() {
 }
 
 #[tokio::test]
+async fn tls_option_covers_the_named_host_of_a_rule_that_also_matches_other_hosts() {
+    let ca = create_authority();
+    let mut wildcard = site("wildcard", &[]);
+    wildcard["spec"]["rules"][0]["host"] = "*.home".into();
+    let mixed = route("mixed", "(Host(`a.home`) && Path(`/own`)) || PathPrefix(`/admin`)");
+    let proxy = start(&[
+        secret("ca", &[("tls.ca", &ca.pem())]),
+        client_auth_option("required", "ca", ""),
+        with_field(mixed, "tls", json!({"options": {"name": "required"}})),
+        wildcard,
+    ])
+    .await;
+    let alice = issue(&params("alice"), &ca);
+    for (host, path, identity, status) in [
+        ("a.home", "/", None, 400),
+        ("a.home", "/", Some(&alice), 200),
+        ("a.home", "/own", Some(&alice), 200),
+        ("b.home", "/", None, 200),
+    ] {
+        assert_eq!(get_with_tls(&proxy, host, path, identity).await.status, status, "{host}{path}");
+    }
+}
+
+#[tokio::test]
 async fn default_tls_option_applies_to_hosts_that_name_no_other() {
     let mut default = client_auth_option("default", "ca", "");
     let mut ca = secret("ca", &[("ca.crt", &create_authority().pem())]);
