@@ -31,7 +31,7 @@ impl StaticPodAddresses {
         .await
     }
 
-    /// A known address is not saved again. After a boot, the file would lose the addresses of the pods that start later.
+    /// A known address is not saved again. Otherwise the first pod after a boot would erase the addresses of the later pods.
     pub async fn save(&self, pod_uid: &str, address: Ipv4Addr) {
         let mut current = self.current.lock().await;
         current.attached.insert(pod_uid.to_owned(), address);
