@@ -450,7 +450,7 @@ pub(crate) fn hosts_of_ingress_route(object: &TraefikObject) -> Vec<String> {
     let mut hosts = Vec::new();
     for route in array_at(object.spec(), "/routes") {
         let (_, rule) = parse_rule_of_route(object, route);
-        hosts.extend(rule.expression.hosts().into_iter().flatten().map(str::to_owned));
+        hosts.extend(rule.expression.mentioned_hosts().into_iter().map(str::to_owned));
     }
     hosts
 }

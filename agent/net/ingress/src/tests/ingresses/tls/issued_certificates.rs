@@ -170,7 +170,7 @@ fn host_of_two_namespaces_has_no_owner() {
         site("own.local", &[("server-alias", "alias.test")]),
         site("*.w.test", &[]),
         with_field(site("unserved.local", &[]), "ingressClassName", "other".into()),
-        route("web", "Host(`Route.local`)"),
+        route("web", "Host(`Route.local`) || Path(`/all`)"),
         gateway(None, 443),
         http_route(&["gateway.local"]),
     ];
