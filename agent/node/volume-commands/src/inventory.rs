@@ -147,7 +147,8 @@ pub(super) fn describe_volumes(
         // The suggested command must not name a claim that has a volume, because it would replace the claim's data.
         let is_free =
             |claim: &&str| volumes.iter().all(|other| other.is_claim_gone() || other.volume.claim != *claim);
-        let new_claim = stored.claim().filter(is_free).unwrap_or("NEW-CLAIM");
+        let free_claim = stored.claim().filter(is_free);
+        let new_claim = free_claim.unwrap_or("NEW-CLAIM");
         let commands = [
             format!("kube-config volume recover {new_claim} --copy-of {name}"),
             format!("kube-config volume export {name} FILE    # on {}", data.node),
@@ -159,6 +160,7 @@ pub(super) fn describe_volumes(
             claim: owner.map(|owner| owner.claim.clone()),
             warning: owner.and_then(|owner| warn_of_deletion(survey, &owner.volume, data)).map(str::to_owned),
             former_claim: stored.claim().filter(|_| owner.is_none()).map(str::to_owned),
+            is_former_claim_gone: owner.is_none() && free_claim.is_some(),
             description: stored.describe(),
             commands: commands.into_iter().filter(|_| is_former).collect(),
         })
@@ -351,7 +353,7 @@ mod tests {
         let stored = StoredVolume { volume: "pvc-2".to_owned(), path, kind, used_bytes, problem, details };
         let mut survey = VolumeSurvey::default();
         survey.add_answer("a", Some(vec![stored]));
-        let find_command = |name: &str, transfer| {
+        let find_data = |name: &str, transfer| {
             let claim = ClaimName { namespace: "home".to_owned(), name: name.to_owned() };
             let volume = LocalVolume {
                 name: "pvc-2".to_owned(),
@@ -364,8 +366,13 @@ mod tests {
                 &[ClaimedVolume { claim, volume, object: PersistentVolume::default() }],
                 &[],
             );
-            list.other_data.into_iter().flat_map(|data| data.commands).next()
+            list.other_data.into_iter().next()
         };
+        let find_command = |name, transfer| find_data(name, transfer)?.commands.into_iter().next();
+        assert_eq!(
+            ["web", "db"].map(|name| find_data(name, None).unwrap().is_former_claim_gone),
+            [true, false]
+        );
         assert_eq!(find_command("web", None).unwrap(), "kube-config volume recover home/db --copy-of pvc-1");
         assert_eq!(find_command("db", None).unwrap(), "kube-config volume recover NEW-CLAIM --copy-of pvc-1");
         assert_eq!(find_command("web", Some(VolumeTransfer::default())), None);

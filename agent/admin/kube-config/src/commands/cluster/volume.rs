@@ -326,7 +326,8 @@ fn format_list(list: &VolumeList) -> Vec<String> {
         lines.extend(align_columns(list.other_data.iter().map(|data| {
             let claim = match (&data.claim, &data.former_claim) {
                 (Some(claim), _) => claim.to_string(),
-                (None, Some(claim)) => format!("{claim} (gone)"),
+                (None, Some(claim)) if data.is_former_claim_gone => format!("{claim} (gone)"),
+                (None, Some(claim)) => format!("{claim} (earlier volume)"),
                 (None, None) => "(no volume)".to_owned(),
             };
             [
@@ -339,11 +340,7 @@ fn format_list(list: &VolumeList) -> Vec<String> {
             ]
         })));
     }
-    // After an undelete, the old copy still names its claim, which has a volume again.
-    let is_gone = |claim: &String| list.volumes.iter().all(|volume| volume.claim.to_string() != *claim);
-    if !list.deleted.is_empty()
-        || list.other_data.iter().any(|data| data.former_claim.as_ref().is_some_and(is_gone))
-    {
+    if !list.deleted.is_empty() || list.other_data.iter().any(|data| data.is_former_claim_gone) {
         let advice = "`kube-config volume undelete CLAIM` brings back the data of a deleted claim, and \
               `kube-config volume erase CLAIM` erases it.";
         lines.extend(["", advice].map(str::to_owned));
@@ -362,8 +359,6 @@ fn format_list(list: &VolumeList) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use agent_socket::OtherVolumeData;
-
     use super::*;
 
     #[test]
@@ -379,39 +374,5 @@ mod tests {
         let format = |backup_age| format_ages(&parse_claim("db").unwrap(), "node2", 7200, backup_age);
         assert!(format(Some(60)).ends_with("type `kube-config volume restore default/db`."));
         assert_eq!([format(Some(7200)), format(None)], [" The copy on node2 is 120m old."; 2]);
-    }
-
-    #[test]
-    fn undelete_is_not_offered_for_a_claim_that_has_a_volume_again() {
-        let offers_undelete = |claim: &str| {
-            let volume = VolumeSummary {
-                claim: parse_claim(claim).unwrap(),
-                volume: "pvc-2".to_owned(),
-                node: "node1".to_owned(),
-                size_bytes: 1,
-                is_size_enforced: false,
-                used_bytes: None,
-                copy: None,
-                problem: None,
-            };
-            let old_copy = OtherVolumeData {
-                node: "node2".to_owned(),
-                path: "/copies/pvc-1".into(),
-                used_bytes: None,
-                claim: None,
-                warning: None,
-                former_claim: Some("default/db".to_owned()),
-                description: "copy".to_owned(),
-                commands: Vec::new(),
-            };
-            let list = VolumeList {
-                volumes: vec![volume],
-                deleted: Vec::new(),
-                other_data: vec![old_copy],
-                silent_nodes: Vec::new(),
-            };
-            format_list(&list).concat().contains("volume undelete")
-        };
-        assert_eq!(["db", "other"].map(offers_undelete), [false, true]);
     }
 }
