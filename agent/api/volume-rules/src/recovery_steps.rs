@@ -33,9 +33,15 @@ pub fn plan_recovery(claims: &[StrandedClaim]) -> Remedy {
         let recover = RemedyCommand::new("kube-config volume recover").arg(name);
         let restore = RemedyCommand::new("kube-config volume restore").arg(name);
         match (*copy, backup_age_seconds.map(format_duration_without_years)) {
-            (CopyState::Complete { age_seconds }, _) => {
-                let age = format_duration_without_years(i64::try_from(age_seconds).unwrap_or(i64::MAX));
+            (CopyState::Complete { age_seconds }, backup_age) => {
+                let age_seconds = i64::try_from(age_seconds).unwrap_or(i64::MAX);
+                let age = format_duration_without_years(age_seconds);
                 recoveries.push((format!("the copy of {name}, which is {age} old"), recover));
+                // The copy stays the first choice, because the disk of the backups can be on the lost node.
+                if let Some(age) = backup_age.filter(|_| *backup_age_seconds < Some(age_seconds)) {
+                    fallbacks = fallbacks
+                        .run(format!("Or use the newer backup of {name}, which is {age} old"), restore);
+                }
             }
             (CopyState::Unknown, backup_age) => {
                 recoveries.push((format!("the copy of {name}, whose node has not answered"), recover));

@@ -323,6 +323,11 @@ fn copies_are_recovered_before_backups_are_restored() {
     let commands: Vec<_> = remedy.steps.iter().map(|step| step.command().unwrap().to_string()).collect();
     assert_eq!(commands, ["kube-config volume recover a/db", "kube-config volume restore a/media"]);
     assert!(remedy.steps[1].is_continuation);
+
+    let remedy = plan_recovery(&[claim("a/db", CopyState::Complete { age_seconds: 61 })]);
+    let commands: Vec<_> = remedy.steps.iter().map(|step| step.command().unwrap().to_string()).collect();
+    assert_eq!(commands, ["kube-config volume recover a/db", "kube-config volume restore a/db"]);
+    assert!(!remedy.steps[1].is_continuation, "the newer backup is an alternative to the copy");
 }
 
 #[test]
