@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
 use tests::TestCluster;
 use tests::pods::assert_container_kept_running;
 
@@ -158,9 +159,13 @@ fn failures_are_problems_until_a_backup_succeeds() {
     cluster.run(1, CHECK);
     cluster.wait_for_success(2, "kube-config info | grep 'has been repaired'");
     cluster.run(1, "kube-config auto-backup disable --yes");
-    // Only the risk of a volume without backups remains.
-    let backup_problems = r"kube-config info | grep -iE 'has been repaired|^\* .*backup'";
-    cluster.wait_for_success(1, &format!("! {backup_problems} | grep -v 'has no copy and no backup'"));
+    cluster.wait_until_ok("no problem of the backups remains", |_| {
+        let output = cluster.try_run(1, "kube-config info --json");
+        let info: Value = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
+        let problems = info["clusterProblems"]["problems"].as_array().ok_or("no list of problems")?;
+        let mut reasons = problems.iter().map(|problem| problem["key"]["reason"].as_str().expect("a reason"));
+        reasons.find(|reason| reason.starts_with("Backup")).map_or(Ok(()), |reason| Err(reason.to_owned()))
+    });
 }
 
 /// Makes the restic of the tests fail where it skips a snapshot, as restic does since its commit 62991338e.
