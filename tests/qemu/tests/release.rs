@@ -134,7 +134,7 @@ fn move_data(guest: &mut Guest) -> Result<usize> {
 /// Starts the upgrade without an address, and waits until it has reached the worker.
 fn start_upgrade(master: &mut Guest) -> Result<()> {
     master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
-    master.wait_for_output(SEARCH_STATUS_PAGE, "Bramble 1.1.0 is available", 5 * MINUTE)?;
+    master.wait_for_output(SEARCH_STATUS_PAGE, "A newer Bramble is available", 5 * MINUTE)?;
     master.run_successfully(
         "(kube-config upgrade --cluster --yes </dev/null >/root/upgrade.log 2>&1 &)",
         MINUTE,

@@ -201,7 +201,7 @@ fn x86_cluster_is_upgraded_node_by_node() -> Result<()> {
 /// Prints the notices of the status page about updates, and then `end`.
 const READ_NOTICES: &str = concat!(
     r"(exec 3<>/dev/tcp/127.0.0.1/8080 && printf 'GET / HTTP/1.0\r\n\r\n' >&3 && cat <&3)",
-    r" | sed -n '/Bramble .* is available\|check for updates/s/<[^>]*>//gp; s|.*</html>.*|end|p'",
+    r" | sed -n '/Bramble .*is available\|check for updates/s/<[^>]*>//gp; s|.*</html>.*|end|p'",
 );
 
 /// Makes a guest report an older version until its next boot, so that no second image is needed. A final release would not
@@ -246,11 +246,8 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     assert!(master.run_successfully("kube-config upgrade --check", MINUTE)?.contains("up to date"));
     simulate_older_version(&mut worker, version)?;
     simulate_older_version(&mut master, version)?;
-    master.wait_for_output(
-        READ_NOTICES,
-        &format!("Bramble {version} is available for node1."),
-        3 * MINUTE,
-    )?;
+    // The page shows versions only to visitors who have signed in.
+    master.wait_for_output(READ_NOTICES, "A newer Bramble is available for node1.", 3 * MINUTE)?;
 
     let web_index = master.card.directory().join("update-index.json");
     let bundle_url = FileServer::start(bundle)?.url(HOST_ADDRESS);
