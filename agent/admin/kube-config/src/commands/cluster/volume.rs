@@ -349,7 +349,7 @@ fn format_list(list: &VolumeList) -> Vec<String> {
         list.other_data.iter().flat_map(|data| &data.commands).map(|line| format!("  {line}")).collect();
     if !commands.is_empty() {
         lines.extend(
-            ["", "A copy whose claim is gone can be given to a claim that you create, or be exported:"]
+            ["", "A copy whose volume is gone can be given to a claim that you create, or be exported:"]
                 .map(str::to_owned),
         );
         lines.extend(commands);
@@ -359,6 +359,8 @@ fn format_list(list: &VolumeList) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use agent_socket::OtherVolumeData;
+
     use super::*;
 
     #[test]
@@ -374,5 +376,28 @@ mod tests {
         let format = |backup_age| format_ages(&parse_claim("db").unwrap(), "node2", 7200, backup_age);
         assert!(format(Some(60)).ends_with("type `kube-config volume restore default/db`."));
         assert_eq!([format(Some(7200)), format(None)], [" The copy on node2 is 120m old."; 2]);
+    }
+
+    #[test]
+    fn claim_that_has_a_volume_again_is_neither_gone_nor_offered_an_undelete() {
+        for (is_former_claim_gone, label) in [(true, "db (gone)"), (false, "db (earlier volume)")] {
+            let old_copy = OtherVolumeData {
+                node: "node2".to_owned(),
+                path: "/copies/pvc-1".into(),
+                used_bytes: None,
+                claim: None,
+                warning: None,
+                former_claim: Some("default/db".to_owned()),
+                is_former_claim_gone,
+                description: "copy".to_owned(),
+                commands: Vec::new(),
+            };
+            let (volumes, deleted, silent_nodes) = Default::default();
+            let text =
+                format_list(&VolumeList { volumes, deleted, other_data: vec![old_copy], silent_nodes })
+                    .concat();
+            assert!(text.contains(label), "{text}");
+            assert_eq!(text.contains("volume undelete"), is_former_claim_gone, "{text}");
+        }
     }
 }
