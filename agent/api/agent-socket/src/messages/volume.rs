@@ -168,7 +168,7 @@ pub struct OtherVolumeData {
     /// The claim that the data names, if the cluster no longer has the volume.
     #[serde(default)]
     pub former_claim: Option<String>,
-    /// False if the former claim has another volume now, as it has after an undelete.
+    /// True if there is a former claim, and it has no volume. After an undelete, it has a volume again.
     #[serde(default)]
     pub is_former_claim_gone: bool,
     /// What the data is, such as `copy from node1, 4m old`.
