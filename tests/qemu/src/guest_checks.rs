@@ -37,6 +37,15 @@ pub fn wait_for_problem(guest: &mut Guest, reason: &str, cause: &str) -> Result<
     Ok(())
 }
 
+/// Waits until a Node reports this version as its update. The public status page names no version.
+pub fn wait_for_available_update(guest: &mut Guest, version: &str) -> Result<()> {
+    guest.wait_for_json("kubectl get nodes -o json", 5 * MINUTE, |list| {
+        let mut nodes = list["items"].as_array().into_iter().flatten();
+        nodes.any(|node| node["metadata"]["annotations"]["bramble.io/update-available"] == version)
+    })?;
+    Ok(())
+}
+
 /// Prints a measurement in the format that `hack/bench image` reads.
 pub fn print_measurement(name: &str, value: f64) {
     println!("measured: {name} = {value:.1}");

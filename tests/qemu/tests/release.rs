@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, with_output_on_error};
+use qemu::guest_checks::{
+    MINUTE, check_system_is_healthy, load_hello_image, wait_for_available_update, with_output_on_error,
+};
 use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch};
 use serde_json::{Value, json};
 
@@ -134,6 +136,7 @@ fn move_data(guest: &mut Guest) -> Result<usize> {
 /// Starts the upgrade without an address, and waits until it has reached the worker.
 fn start_upgrade(master: &mut Guest) -> Result<()> {
     master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
+    wait_for_available_update(master, "1.1.0")?;
     master.wait_for_output(SEARCH_STATUS_PAGE, "A newer Bramble is available", 5 * MINUTE)?;
     master.run_successfully(
         "(kube-config upgrade --cluster --yes </dev/null >/root/upgrade.log 2>&1 &)",

@@ -8,8 +8,8 @@ use std::sync::mpsc;
 use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{
-    MINUTE, check_system_is_healthy, create_pod_with_volume, load_hello_image, wait_for_network,
-    wait_for_pod_starts, wait_for_problem, wait_for_scheduled_backup, with_output_on_error,
+    MINUTE, check_system_is_healthy, create_pod_with_volume, load_hello_image, wait_for_available_update,
+    wait_for_network, wait_for_pod_starts, wait_for_problem, wait_for_scheduled_backup, with_output_on_error,
 };
 use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch, X86_BOARD};
 use serde_json::json;
@@ -246,7 +246,7 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     assert!(master.run_successfully("kube-config upgrade --check", MINUTE)?.contains("up to date"));
     simulate_older_version(&mut worker, version)?;
     simulate_older_version(&mut master, version)?;
-    // The page shows versions only to visitors who have signed in.
+    wait_for_available_update(&mut master, version)?;
     master.wait_for_output(READ_NOTICES, "A newer Bramble is available for node1.", 3 * MINUTE)?;
 
     let web_index = master.card.directory().join("update-index.json");
